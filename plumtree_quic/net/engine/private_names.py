@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from plumtree_quic.errors import ConfigError
 
 TESTED_AIOQUIC_VERSION = "1.9.3"
+INSTALL_HINT = f"install the tested version: pip install aioquic=={TESTED_AIOQUIC_VERSION}"
 
 # For a module, the names that we use. For a class, the private names that we use, and the public
 # ones that we override or assign.
@@ -123,8 +124,7 @@ def check_aioquic_names() -> None:
     """Raise ConfigError unless every name in AIOQUIC_NAMES exists."""
     if missing := describe_missing(AIOQUIC_NAMES):
         raise ConfigError(
-            f"the installed aioquic lacks {missing}, which plumtree-quic relies on; install the "
-            f"tested version: pip install aioquic=={TESTED_AIOQUIC_VERSION}"
+            f"the installed aioquic lacks {missing}, which plumtree-quic relies on; {INSTALL_HINT}"
         )
 
 

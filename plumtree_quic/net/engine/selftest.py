@@ -23,11 +23,11 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.net.engine import EngineSettings, HandshakePolicy
+from plumtree_quic.net.engine import EngineFailed, EngineSettings, HandshakePolicy
 from plumtree_quic.net.engine.aioquic import AioquicEngine, accept, dial
 from plumtree_quic.net.engine.aioquic.connection import disable_logging
 from plumtree_quic.net.engine.aioquic.tls import ALPN
-from plumtree_quic.net.engine.private_names import check_aioquic_names
+from plumtree_quic.net.engine.private_names import INSTALL_HINT, check_aioquic_names
 from plumtree_quic.security.certs import key_usage
 from plumtree_quic.security.credentials import Credentials
 
@@ -60,7 +60,13 @@ def self_test() -> None:
         raise ConfigError("plumtree-quic does not run under python -O: it relies on assertions")
     _check_version(aioquic.__version__)
     check_aioquic_names()
-    run()
+    try:
+        run()
+    except (AttributeError, TypeError, EngineFailed) as error:
+        # A public name or a signature has changed, which the list of names cannot show.
+        raise ConfigError(
+            f"startup self-test failed with aioquic {aioquic.__version__}: {error}; {INSTALL_HINT}"
+        ) from error
 
 
 def _check_version(version: str) -> None:
@@ -125,8 +131,7 @@ def _expect_outcome(
             raise ConfigError(
                 f"startup self-test failed: {case} was "
                 f"{'rejected' if should_connect else 'ACCEPTED'}{variant}; the installed aioquic "
-                "does not authenticate peers correctly. Install a version that plumtree-quic "
-                "lists in its dependencies"
+                f"does not authenticate peers correctly; {INSTALL_HINT}"
             )
 
 

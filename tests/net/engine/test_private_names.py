@@ -4,7 +4,7 @@ import ast
 import collections
 import compileall
 import functools
-import importlib
+import importlib.util
 import inspect
 import os
 import pkgutil
@@ -246,7 +246,7 @@ def test_renaming_any_qh3_name_makes_it_unavailable(monkeypatch):
         assert re.search(rf"lacks .*\.{name}; .*qh3==", qh3.unavailable_reason.__wrapped__())
 
 
-# --- in a new process, with only the bytecode of aioquic ------------------------------------------
+# --- in a new process, with only the bytecode of a dependency -------------------------------------
 
 START_A_NODE = """
 import asyncio, sys
@@ -279,21 +279,37 @@ def start_node(tmp_path):
     return start
 
 
+def copy_bytecode(package, directory, *, rename=None):
+    """Copy an installed package without its source files, optionally renaming one name."""
+    copy = directory / package
+    ignored = shutil.ignore_patterns("__pycache__")
+    shutil.copytree(Path(importlib.util.find_spec(package).origin).parent, copy, ignore=ignored)
+    for path in list(copy.rglob("*.py")):
+        if rename is not None:
+            path.write_text(re.sub(rf"\b{rename}\b", f"{rename}_2", path.read_text()))
+        compileall.compile_file(path, legacy=True, quiet=1)
+        path.unlink()
+
+
 @pytest.mark.parametrize(
     "name",
     [None, "_server_handle_finished", "_max_early_data", "MAX_ACK_RANGES", "encode_quic_retry"],
 )
 def test_node_starts_only_with_unchanged_names(start_node, tmp_path, name):
-    copy = tmp_path / "aioquic"
-    ignored = shutil.ignore_patterns("__pycache__")
-    shutil.copytree(Path(aioquic.__file__).parent, copy, ignore=ignored)
-    for path in list(copy.rglob("*.py")):
-        if name is not None:
-            path.write_text(re.sub(rf"\b{name}\b", f"{name}_2", path.read_text()))
-        compileall.compile_file(path, legacy=True, quiet=1)
-        path.unlink()
+    copy_bytecode("aioquic", tmp_path, rename=name)
     expected = "^started" if name is None else rf"lacks aioquic\S*\.{name}, .* aioquic==1\.9\.3$"
     assert re.search(expected, start_node())
+
+
+@pytest.mark.parametrize("name", ["peer_certificates", "delivery_handlers"])
+def test_renamed_public_name_fails_the_self_test(start_node, tmp_path, name):
+    copy_bytecode("aioquic", tmp_path, rename=name)
+    assert re.search(rf"self-test failed .*{name}.* aioquic==1\.9\.3$", start_node())
+
+
+def test_qh3_is_used_without_its_source_files(start_node, tmp_path):
+    copy_bytecode("qh3", tmp_path)
+    assert start_node().startswith("started with qh3")
 
 
 def test_node_falls_back_if_qh3_has_no_core_class(start_node, tmp_path):
