@@ -17,7 +17,7 @@ from plumtree_quic.config import (
     parse_duration,
     unknown_name_error,
 )
-from plumtree_quic.config.normalize import expand_path
+from plumtree_quic.config.normalize import clean, expand_path
 from plumtree_quic.config.sources import read_file_setting
 from plumtree_quic.errors import ConfigError, quote
 
@@ -33,6 +33,11 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Print the re
 
 class NodeSettingOption(click.Option):
     """An option that defaults to the node setting of the same name in the PLUMTREE_CONFIG file."""
+
+    def resolve_envvar_value(self, ctx: click.Context) -> str | None:
+        """Ignore a variable that holds only whitespace or empty quotes, as a node does."""
+        value = super().resolve_envvar_value(ctx)
+        return value if value and clean(value) else None
 
     def get_default(self, ctx: click.Context, call: bool = True) -> Any:
         """Read the file, except for ``--help`` and shell completion."""

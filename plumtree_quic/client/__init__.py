@@ -11,14 +11,13 @@ DEFAULT_BUFFER_BYTES = 256 << 20
 
 def resolve_state_dir(state_dir: str | os.PathLike[str] | None) -> str:
     """Return `state_dir` or the configured directory. Raises ConfigError if neither is usable."""
-    directory = state_dir if state_dir is not None else os.environ.get("PLUMTREE_STATE_DIR")
-    if state_dir is None and not directory:
+    if state_dir is None:
         from plumtree_quic.config import PlumtreeConfig, sources  # slow to import
 
-        directory = sources.read_file_setting(PlumtreeConfig, "state_dir")
-    if not directory:
+        state_dir = sources.read_state_dir(PlumtreeConfig)
+    if not state_dir:
         raise ConfigError("no node specified: pass its state directory or set PLUMTREE_STATE_DIR")
-    path = os.fspath(directory)
+    path = os.fspath(state_dir)
     # Catch a secret that was passed by mistake, before it can appear in an error about a path.
     if (looks_like_file_contents(path) or redact(path) != path) and not os.path.lexists(path):
         raise ConfigError(f"state_dir={quote(path)}: must be a directory, not a key or a password")

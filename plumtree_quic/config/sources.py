@@ -115,6 +115,14 @@ def read_file_setting(cls: type[Any], name: str, filename: str | None = None) ->
     return value or None
 
 
+def read_state_dir(cls: type[Any]) -> str | None:
+    """Return the state directory that a node started in this environment would use."""
+    variable = RawValue(os.environ.get("PLUMTREE_STATE_DIR", ""), "PLUMTREE_STATE_DIR")
+    if clean(str(variable.value)):
+        return str(variable.normalized("path", os.environ).value)
+    return read_file_setting(cls, "state_dir")
+
+
 def normalize_all(raw: RawSettings, environ: Mapping[str, str]) -> RawSettings:
     """Strip whitespace and quotes from all values, and expand file paths."""
     kinds = _VALUE_KIND_BY_PATH

@@ -44,9 +44,12 @@ def test_every_command_finds_the_state_directory(command, monkeypatch):
 
 @pytest.mark.usefixtures("config")
 def test_flag_and_variable_override_the_file(capsys, monkeypatch):
+    monkeypatch.setenv("SOURCE", "variable")
     for variable, flags, expected in (
         ("", [], "from-file"),
+        ('""', [], "from-file"),  # docker --env-file keeps quotes
         ("from-variable", [], "from-variable"),
+        ('"from-$SOURCE"\r', [], "from-variable"),
         ("from-variable", ["--state-dir", "from-flag"], "from-flag"),
     ):
         monkeypatch.setenv("PLUMTREE_STATE_DIR", variable)
