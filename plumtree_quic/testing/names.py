@@ -2,9 +2,9 @@
 
 import os
 import re
-from pathlib import Path
 from string import ascii_lowercase
 
+from plumtree_quic.config.arguments import check_absolute_path
 from plumtree_quic.config.textfiles import read_text
 from plumtree_quic.ids import NodeId
 from plumtree_quic.security.policy import Policy
@@ -25,8 +25,9 @@ def initial_names(count: int, policy: PolicyRef) -> list[str]:
     if policy is None or not letters:
         return letters
     if not isinstance(policy, Policy):
-        text = read_text(Path(policy), MAX_POLICY_BYTES, "policy")
-        policy = Policy(**parse_policy(text, str(Path(policy)), TRUST_DOMAIN))
+        file = check_absolute_path("policy", policy)
+        text = read_text(file, MAX_POLICY_BYTES, "policy")
+        policy = Policy(**parse_policy(text, str(file), TRUST_DOMAIN))
     if any(_may_join(policy, f"/node/{letter}") for letter in letters):
         return letters
     patterns = [pattern for rule in policy.allow for pattern in rule.identities]

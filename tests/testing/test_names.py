@@ -50,6 +50,11 @@ async def test_policy_that_admits_nobody_is_reported(tmp_path):
         await cluster(1, policy=path).__aenter__()
 
 
+async def test_policy_of_another_type_is_reported():
+    with pytest.raises(ConfigError, match=r"policy.* a path"):
+        await cluster(1, policy={"allow": []}).__aenter__()
+
+
 async def test_services_join_a_cluster_under_their_own_policy(production):
     async with cluster(1, policy=production) as net:
         environ = net.env("/ns/prod/sa/api") | {"PLUMTREE_POLICY": str(production)}
