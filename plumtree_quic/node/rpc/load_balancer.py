@@ -77,7 +77,8 @@ class MemberLoad:
         in_flight: the number of pending requests, maintained by the caller.
         waiting_since: the time of the last reply, or of a later request that found the member idle.
         latency_s: the moving average of recent latencies, as of `updated_at`.
-        has_failed: whether the last request failed.
+        has_failed: whether a failure has been recorded since the last reply.
+        has_raised: whether the handler has raised an exception since the last reply.
         rtt_s: the round-trip time, cached until `rtt_expires_at`.
     """
 
@@ -88,6 +89,7 @@ class MemberLoad:
     latency_s: float = 0.0
     updated_at: float = 0.0
     has_failed: bool = False
+    has_raised: bool = False
     rtt_s: float = 0.0
     rtt_expires_at: float = 0.0
 
@@ -105,7 +107,7 @@ class MemberLoad:
             weight = 1.0
         self.latency_s += weight * (latency_s - self.latency_s)
         self.updated_at = self.waiting_since = now
-        self.has_failed = False
+        self.has_failed = self.has_raised = False
         handler.last_latency_s = latency_s
         if handler.in_flight:
             handler.streaming_until = now + STREAM_GAP_S
@@ -118,6 +120,13 @@ class MemberLoad:
         self.latency_s += (EWMA_WEIGHT if self.updated_at else 1.0) * (latency_s - self.latency_s)
         self.updated_at = self.waiting_since = now
         self.has_failed = True
+
+    def record_exception(self, started_at: float, now: float) -> None:
+        """Record a handler's exception. The first in a row may be the request's fault."""
+        if self.has_raised:
+            self.record_failure(started_at, now)
+        self.has_raised = True
+        self.waiting_since = now
 
     def estimate_s(self, now: float) -> float:
         """Return the decayed latency estimate, or 0.0 if the member needs to be measured."""

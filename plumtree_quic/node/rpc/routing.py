@@ -163,7 +163,10 @@ class Router:
             reply = await self._requests.call(
                 load.member, request, now, deadline, connect_timeout_s
             )
-        except (LinkError, RemoteError, TimedOut):
+        except RemoteError:
+            load.record_exception(now, clock())
+            raise
+        except (LinkError, TimedOut):
             load.record_failure(now, clock())
             raise
         finally:

@@ -7,12 +7,15 @@ from functools import partial
 
 import pytest
 
+from plumtree_quic import RemoteError
 from plumtree_quic.testing import cluster, run_in_virtual_time
 
 SLOW_S = 1.5
 
 
 async def render(delay_s, request):
+    if request.payload == b"invalid":
+        raise ValueError("no such page")
     await asyncio.sleep(SLOW_S if request.payload == b"miss" else delay_s)
     return b"page"
 
@@ -67,6 +70,37 @@ def test_earlier_cache_misses_do_not_leave_a_member_idle(hits_before, misses):
             return await call(net, b"miss", 8)
 
     assert max(run_in_virtual_time(main()).values()) <= 5
+
+
+def test_invalid_request_does_not_leave_a_member_idle():
+    async def main():
+        async with renderers(2) as net:
+            await call_in_turn(net, 20)
+            with pytest.raises(RemoteError):
+                await call(net, b"invalid")
+            return await call(net, b"miss", 8)
+
+    assert max(run_in_virtual_time(main()).values()) <= 5
+
+
+def test_member_that_keeps_raising_is_avoided_after_two_requests():
+    async def main():
+        async with renderers(1) as net, net.node("c") as broken:
+
+            @broken.handler("render")
+            async def fail(request):
+                raise OSError("disk full")
+
+            await net.converged()
+            errors = 0
+            for _ in range(100):
+                try:
+                    await call(net, b"hit")
+                except RemoteError:
+                    errors += 1
+            return errors
+
+    assert run_in_virtual_time(main()) == 2
 
 
 def test_new_member_does_not_get_all_cache_misses():
