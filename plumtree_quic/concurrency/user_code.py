@@ -8,8 +8,10 @@ import contextlib
 import inspect
 import logging
 import weakref
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextvars import Context, ContextVar
+from types import CoroutineType
+from typing import Any, TypeGuard
 
 from plumtree_quic.errors import ConfigError, quote
 
@@ -52,8 +54,10 @@ def call(context: Context, function: Callable[..., object], *arguments: object) 
         return None, error
 
 
-def is_awaitable(result: object) -> bool:
-    """Like `inspect.isawaitable`, with a fast path for None and bytes."""
+def is_awaitable(result: object) -> TypeGuard[Awaitable[Any]]:
+    """Like `inspect.isawaitable`, with a fast path for coroutines, None and bytes."""
+    if type(result) is CoroutineType:
+        return True
     return result is not None and type(result) is not bytes and inspect.isawaitable(result)
 
 
