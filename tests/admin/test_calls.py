@@ -8,7 +8,15 @@ import attrs
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from plumtree_quic import AsyncClient, GiveUp, NoHandler, PlumtreeError, RemoteError, TimedOut
+from plumtree_quic import (
+    AsyncClient,
+    GiveUp,
+    NoHandler,
+    PlumtreeConfig,
+    PlumtreeError,
+    RemoteError,
+    TimedOut,
+)
 from plumtree_quic.admin import reports
 from plumtree_quic.admin.application import ApplicationRecorder
 from plumtree_quic.admin.metrics import render
@@ -103,6 +111,53 @@ async def test_request_that_is_retried_while_members_are_busy_counts_once(monkey
         await calls
         assert samples(a, "request_duration_seconds_count") == {"price": 4}
         assert samples(a, "request_failed_total") == {"price busy": 1}
+
+
+@virtual
+async def test_requests_that_never_run_count_as_calls_too(monkeypatch, capsys):
+    monkeypatch.setattr(handlers, "MAX_WAITING", 2)
+    async with cluster(2) as (a, b):
+        b.handler("price", price, concurrency=1)
+        running = asyncio.create_task(a.request(b.id, b"3", handler="price"))
+        await asyncio.sleep(1)
+        # Two time out in the queue, and two find it full.
+        requests = (a.request(b.id, b"0", 1, handler="price") for _ in range(4))
+        await asyncio.gather(running, *requests, return_exceptions=True)
+        assert samples(a, "request_failed_total") == {"price timeout": 2, "price busy": 2}
+        assert status_lines(capsys, b)[0] == "handler price: calls 5, failed 4 (unanswered 4)"
+
+
+@virtual
+async def test_handler_that_raises_after_a_timeout_fails_once(capsys):
+    async def raise_in_cleanup(_request):
+        try:
+            await asyncio.sleep(60)
+        finally:
+            raise OSError
+
+    async with cluster(2) as (a, b):
+        b.handler("price", raise_in_cleanup)
+        with pytest.raises(TimedOut):
+            await a.request(b.id, b"", 1, handler="price")
+        await asyncio.sleep(1)
+        line = "handler price: calls 1, failed 1 (unanswered 1; last: OSError)"
+        assert line in status_lines(capsys, b)
+        assert b.stats()["handler_errors"] == 1
+
+
+@virtual
+async def test_reply_that_is_too_large_for_its_caller_fails_once():
+    async def export(_request):
+        return bytes(1 << 20)
+
+    large = PlumtreeConfig.lan(max_message_size=1 << 20)
+    async with cluster(0) as net, net.node("a") as a, net.node("b", config=large) as b:
+        b.handler("export", export)
+        with pytest.raises(RemoteError, match="max_message_size"):
+            await a.request_any(b"", handler="export")
+        await asyncio.sleep(1)
+        assert samples(b, "handler_duration_seconds_count") == {"export": 1}
+        assert samples(b, "handler_failed_total") == {"export error": 1}
 
 
 @virtual

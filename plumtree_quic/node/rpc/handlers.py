@@ -201,6 +201,7 @@ class _Job:
         queue: the handler's `waiting` or `arriving`, while the request is in one of them.
         overdue_timer: reports a handler that keeps running after the request was abandoned.
         span: lasts until the request is answered, rejected or abandoned. None if it is not traced.
+        has_failed: whether the handler's `stats` count it as failed.
     """
 
     handler: _Handler
@@ -215,6 +216,15 @@ class _Job:
     queue: CallerQueue["_Job"] | None = None
     overdue_timer: asyncio.TimerHandle | None = None
     span: "OpenSpan | None" = None
+    has_failed: bool = False
+
+    def count_failure(self, reason: str) -> None:
+        """Count only the first reason: a handler can still raise after its caller has timed out."""
+        if not self.has_failed:
+            self.has_failed = True
+            self.handler.stats.failed[reason] += 1
+            if self.future is None:  # it never runs, so there will be no outcome to measure
+                self.handler.stats.latency.observe(time.monotonic() - self.arrived_at)
 
     def move_to(self, queue: CallerQueue["_Job"] | None) -> None:
         """Leave the current queue, if any, and join `queue`."""
@@ -374,6 +384,7 @@ class Handlers:
             self._start(self._accept(handler, peer, message.seq, call))
         elif not self._make_room(handler, peer):
             handler.stats.failed["unanswered"] += 1
+            handler.stats.latency.observe(0.0)
             self._send_rejection(peer, message.seq, RejectReason.BUSY)
         elif announced_size:
             self._receive_pieces(self._accept(handler, peer, message.seq, call), announced_size)
@@ -526,7 +537,7 @@ class Handlers:
 
     def _reject(self, job: _Job, reason: RejectReason) -> None:
         del self._jobs[job.request.origin, job.seq]
-        job.handler.stats.failed["unanswered"] += 1
+        job.count_failure("unanswered")
         job.caller_state.is_gone = True
         job.move_to(None)
         self._release_memory(job)
@@ -602,12 +613,13 @@ class Handlers:
         if job.span is not None:
             job.span.fail(error)
         if isinstance(error, RejectedPayload):
-            job.handler.stats.failed["invalid"] += 1
+            job.count_failure("invalid")
             label = f"handler {job.handler.label}"
             self._failures.on_invalid_payload(label, job.request.origin, error)
             return
         self._counters.handler_errors += 1
-        job.handler.stats.record_failure("error", error)
+        job.count_failure("error")
+        job.handler.stats.last_error = type(error).__name__
         job.handler.health.record_error(error, time.monotonic())
         extra = {"event": "handler.error", "peer": job.request.origin}
         with contextlib.nullcontext() if job.span is None else job.span.as_current():
@@ -645,7 +657,7 @@ class Handlers:
         """Drop a request whose caller stopped waiting, and cancel its handler if possible."""
         del self._jobs[job.request.origin, job.seq]
         self._counters.requests_abandoned += 1
-        job.handler.stats.failed["unanswered"] += 1
+        job.count_failure("unanswered")
         job.caller_state.is_gone = True
         self._release_memory(job)
         if job.span is not None:
