@@ -13,7 +13,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Self, TypeVar, cast
+from typing import Self, TypeVar
 
 import attrs
 from opentelemetry import trace
@@ -34,6 +34,7 @@ from plumtree_quic import wire
 from plumtree_quic.api.message import Message
 from plumtree_quic.api.work import WorkOptions
 from plumtree_quic.concurrency.user_code import is_awaitable, name_of
+from plumtree_quic.config.addresses import Address
 from plumtree_quic.config.arguments import check_methods
 from plumtree_quic.errors import InvalidPayload, RejectedPayload
 from plumtree_quic.ids import MessageId
@@ -82,11 +83,14 @@ class OpenSpan:
         """Record the message's ID on the span."""
         self._span.set_attribute("messaging.message.id", str(message_id))
 
-    def on_attempt(self, member: str) -> None:
-        """Record that the request is about to be sent to `member`."""
+    def on_attempt(self, member: str, address: Address | None) -> None:
+        """Record that the request is about to be sent to `member`, which advertises `address`."""
         self._attempt_count += 1
         self._span.set_attribute("plumtree.peer", member)
         self._span.set_attribute("plumtree.attempt", self._attempt_count)
+        if address is not None:
+            self._span.set_attribute("server.address", address[0])
+            self._span.set_attribute("server.port", address[1])
 
     def on_attempt_failed(self, member: str, error: BaseException) -> None:
         """Record a failure at one of the members that a request goes to."""
@@ -197,7 +201,7 @@ class SpanFactory:
                 span.end(error)
                 raise
             if is_awaitable(result):
-                return span.end_after(cast("Awaitable[object]", result))
+                return span.end_after(result)
             span.end()
             return result
 

@@ -9,7 +9,6 @@ import time
 import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Hashable
 from functools import partial
-from typing import cast
 
 from plumtree_quic.api.failures import Failures
 from plumtree_quic.api.message import Message
@@ -177,7 +176,7 @@ class SubscriberThread:
         try:
             result = context.run(function, *arguments)
             if is_awaitable(result):
-                return context.run(_run_async, cast("Awaitable[object]", result))
+                return context.run(_run_async, result)
         except BaseException as error:
             return error
         return None

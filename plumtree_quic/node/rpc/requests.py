@@ -140,7 +140,7 @@ class Requests:
         loop = transport.loop
         handler = request.handler
         if request.span is not None:
-            request.span.on_attempt(target)
+            request.span.on_attempt(target, transport.address_of(target))
         self._authorization.check_may_serve(target, handler)
         link = transport.ready_link(target)
         if link is None:

@@ -12,11 +12,12 @@ from collections.abc import Awaitable, Callable
 import attrs
 
 from plumtree_quic import wire
+from plumtree_quic.config.addresses import Address, parse_address
 from plumtree_quic.driver.direct.channel import Lease
 from plumtree_quic.driver.direct.piece_receiver import IncomingTransfer
 from plumtree_quic.driver.direct.piece_sender import OutgoingTransfer
 from plumtree_quic.driver.driver import Driver
-from plumtree_quic.errors import LinkError, PlumtreeError
+from plumtree_quic.errors import ConfigError, LinkError, PlumtreeError
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages import MIN_VERSION
 from plumtree_quic.messages.direct import Direct, DirectKind
@@ -126,6 +127,14 @@ class RpcTransport:
             return self._state.driver().endpoint.link(target)
         except PlumtreeError:
             return None
+
+    def address_of(self, target: NodeId) -> Address | None:
+        """Return the address that `target` advertises, or None if it is unknown."""
+        record = self._state.driver().members.record_of(member_key(target))
+        if record is not None and record.addresses:
+            with contextlib.suppress(ConfigError):
+                return parse_address(record.addresses[0])
+        return None
 
     def supports(self, target: NodeId, kind: DirectKind) -> bool:
         """Return whether `target` is connected and its wire version supports this message kind."""

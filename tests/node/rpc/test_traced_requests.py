@@ -56,6 +56,7 @@ async def test_handler_runs_inside_the_server_span(pki, traced, style, size):
     config = PlumtreeConfig.lan(max_message_size=1 << 20)
     headers = {"k": "v" * 1_021}  # the maximum, so the context must fit beside them
     async with cluster(pki, "ab", config, tracer=traced.tracer) as (a, b):
+        port = int(b.address.rpartition(":")[2])
         b.handler("price", make_handler(traced, style))
         with traced.span("root"):
             reply = await a.request(b.id, bytes(size), WAIT_S, handler="price", headers=headers)
@@ -68,6 +69,8 @@ async def test_handler_runs_inside_the_server_span(pki, traced, style, size):
         "plumtree.node": a.id,
         "plumtree.peer": b.id,
         "plumtree.attempt": 1,
+        "server.address": "127.0.0.1",
+        "server.port": port,
     }
     assert (client.parent.is_remote, server.parent.is_remote) == (False, True)
 
