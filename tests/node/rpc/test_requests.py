@@ -11,6 +11,7 @@ from plumtree_quic import (
     ConfigError,
     HandlerBusy,
     LinkError,
+    LocalProtocolError,
     MessageTooLarge,
     Node,
     NodeClosed,
@@ -269,3 +270,11 @@ def test_draining_node_rejects_requests_while_waiting_for_seeds():
                 await draining
 
     testing.run_in_virtual_time(scenario_with_drain())
+
+
+async def test_request_from_another_event_loop_is_rejected(pki):
+    async with node(pki, "a") as a:
+        a.handler("echo", lambda request: request.payload)
+        assert await a.request(a.id, b"own loop", 30, handler="echo") == b"own loop"
+        with pytest.raises(LocalProtocolError, match="different event loop"):
+            await asyncio.to_thread(asyncio.run, a.request(a.id, b"", 30, handler="echo"))
