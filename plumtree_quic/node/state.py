@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Callable
-from threading import get_ident
 from typing import TYPE_CHECKING
 
 import attrs
@@ -31,7 +30,6 @@ class NodeState:
         slot: the port and state directory reserved for this process.
         phase: "new", "starting", "running", "draining" or "closed".
         loop: the node's event loop, or None before startup and after shutdown.
-        thread_id: the thread in which `check_loop` last found the loop running.
         conflict: the error that stopped the node, if another process took over its ID.
         measures: the histograms that the node and its driver record.
         peer_waiters: woken when a link comes up, or a member joins, leaves or fails.
@@ -52,7 +50,6 @@ class NodeState:
     started_driver: "Driver | None" = None
     acceptance: "Callable[[], Acceptance] | None" = None
     loop: asyncio.AbstractEventLoop | None = None
-    thread_id: int | None = None
     conflict: IdentityConflict | None = None
     measures: Measures = attrs.field(factory=Measures)
     peer_waiters: Waiters = attrs.field(factory=Waiters)
@@ -77,15 +74,11 @@ class NodeState:
     def check_loop(self) -> None:
         """Raise LocalProtocolError unless called on the node's event loop."""
         loop = self.loop
-        # Try the thread first: `running_loop` makes a system call before Python 3.12.
-        if loop is None or (get_ident() == self.thread_id and loop.is_running()):
-            return
-        if running_loop() is not loop:
+        if loop is not None and running_loop() is not loop:
             raise LocalProtocolError(
                 "this node runs on a different event loop or thread: use `node.blocking` here, "
                 "as in node.blocking.broadcast(...)"
             )
-        self.thread_id = get_ident()
 
     def driver(self) -> "Driver":
         """Return the running node's driver. Raises NodeClosed or IdentityConflict."""
@@ -101,7 +94,9 @@ class NodeState:
 
     def driver_for_broadcast(self) -> "Driver":
         """Like `driver`, but also raise on the wrong event loop or once broadcasts are disabled."""
-        self.check_loop()
+        # This runs for every message, so skip the call to `check_loop` in the common case.
+        if self.loop is not None and asyncio.get_running_loop() is not self.loop:
+            self.check_loop()
         if not self.accepts_broadcasts and self.phase == "draining":
             raise NodeClosed("the node is draining and no longer accepts broadcasts")
         return self.driver()

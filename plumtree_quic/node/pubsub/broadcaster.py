@@ -68,6 +68,8 @@ class Broadcaster:
     # Validated topics that `_policy` allows this node to publish to.
     _allowed_topics: set[str] = attrs.field(factory=set)
     _policy: Policy | None = None
+    # The thread in which a broadcast last found the node's event loop running.
+    _thread_id: int = 0
 
     def append(self, payload: bytes, topic: str) -> Receipt | None:
         """Add a message to a partly filled bundle, or return None if it needs `broadcast`.
@@ -85,8 +87,8 @@ class Broadcaster:
             or self.after_send is not None
             or self.reject_reason
             or not state.accepts_broadcasts
-            # Inlines the common case of `check_loop`.
-            or get_ident() != state.thread_id
+            # Replaces `check_loop`, which makes a system call before Python 3.12.
+            or get_ident() != self._thread_id
             or not (state.loop and state.loop.is_running())
         ):
             return None
@@ -189,6 +191,7 @@ class Broadcaster:
         provenance: Provenance | None,
     ) -> Receipt:
         driver = self._state.driver_for_broadcast()
+        self._thread_id = get_ident()
         self._check_sendable(driver, payloads, topic)
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         if self.join_buffer is not None:
