@@ -10,11 +10,11 @@ requests that are pending.
 
 When latency changes sharply, the cause may be the requests and not the member, so every member is
 measured again. Otherwise, one that happened to get a slow request would stay idle while the rest
-are overloaded.
+are overloaded. The exception is a member that is repeatedly much slower than the others.
 """
 
 from collections.abc import Callable, Sequence
-from math import exp2
+from math import exp2, inf
 from random import Random
 from weakref import WeakValueDictionary
 
@@ -77,8 +77,10 @@ class MemberLoad:
         in_flight: the number of pending requests, maintained by the caller.
         waiting_since: the time of the last reply, or of a later request that found the member idle.
         latency_s: the moving average of recent latencies, as of `updated_at`.
-        has_failed: whether a failure has been recorded since the last reply.
-        has_raised: whether the handler has raised an exception since the last reply.
+        slow_replies: the number of consecutive replies that were much slower than the handler's
+            previous one, from any member.
+        penalty_s: the least latency to expect because of failures, as of `failed_at`.
+        raised_at: the time of the handler's last exception.
         rtt_s: the round-trip time, cached until `rtt_expires_at`.
     """
 
@@ -88,8 +90,10 @@ class MemberLoad:
     waiting_since: float = 0.0
     latency_s: float = 0.0
     updated_at: float = 0.0
-    has_failed: bool = False
-    has_raised: bool = False
+    slow_replies: int = 0
+    penalty_s: float = 0.0
+    failed_at: float = 0.0
+    raised_at: float = -inf
     rtt_s: float = 0.0
     rtt_expires_at: float = 0.0
 
@@ -107,7 +111,9 @@ class MemberLoad:
             weight = 1.0
         self.latency_s += weight * (latency_s - self.latency_s)
         self.updated_at = self.waiting_since = now
-        self.has_failed = self.has_raised = False
+        is_slow = latency_s > CHANGE_FACTOR * handler.last_latency_s + MIN_CHANGE_S
+        self.slow_replies = self.slow_replies + 1 if is_slow else 0
+        self.penalty_s *= 1 - EWMA_WEIGHT
         handler.last_latency_s = latency_s
         if handler.in_flight:
             handler.streaming_until = now + STREAM_GAP_S
@@ -115,22 +121,20 @@ class MemberLoad:
             handler.quick_until = now + QUICK_TTL_S
 
     def record_failure(self, started_at: float, now: float) -> None:
-        """Record a failed request as a slow one, which counts against this member only."""
-        latency_s = max(now - started_at, FAILURE_PENALTY_S)
-        self.latency_s += (EWMA_WEIGHT if self.updated_at else 1.0) * (latency_s - self.latency_s)
-        self.updated_at = self.waiting_since = now
-        self.has_failed = True
+        """Penalize the member, until time or its later replies wear the penalty down."""
+        self.penalty_s = max(now - started_at, FAILURE_PENALTY_S)
+        self.failed_at = self.waiting_since = now
 
     def record_exception(self, started_at: float, now: float) -> None:
-        """Record a handler's exception. The first in a row may be the request's fault."""
-        if self.has_raised:
+        """Record a handler's exception. A single one may be the request's fault."""
+        if now - self.raised_at < HALF_LIFE_S:
             self.record_failure(started_at, now)
-        self.has_raised = True
+        self.raised_at = now
         self.waiting_since = now
 
     def estimate_s(self, now: float) -> float:
         """Return the decayed latency estimate, or 0.0 if the member needs to be measured."""
-        if self.updated_at <= self.handler.changed_at and not self.has_failed:
+        if self.updated_at <= self.handler.changed_at and self.slow_replies < 2:
             return 0.0
         return self.latency_s * exp2((self.updated_at - now) / HALF_LIFE_S)
 
@@ -211,7 +215,8 @@ class Balancer:
             load.rtt_expires_at = now + RTT_CACHE_S
         # A member that has become slow, or crashed, is silent long before it yields a sample.
         silence_s = now - load.waiting_since if load.in_flight else 0.0
-        each_s = max(latency_s, load.rtt_s, silence_s)
+        penalty_s = load.penalty_s and load.penalty_s * exp2((load.failed_at - now) / HALF_LIFE_S)
+        each_s = max(latency_s, load.rtt_s, silence_s, penalty_s)
         return each_s + load.in_flight * (each_s if each_s > MIN_PENDING_S else MIN_PENDING_S)
 
     def remove(self, member: NodeId) -> None:

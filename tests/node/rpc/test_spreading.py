@@ -4,7 +4,9 @@ import asyncio
 import contextlib
 from collections import Counter
 from functools import partial
+from itertools import cycle
 
+import attrs
 import pytest
 
 from plumtree_quic import RemoteError
@@ -99,6 +101,44 @@ def test_member_that_keeps_raising_is_avoided_after_two_requests():
                 except RemoteError:
                     errors += 1
             return errors
+
+    assert run_in_virtual_time(main()) == 2
+
+
+@pytest.mark.parametrize("callers", [1, 8, 40])
+def test_member_that_raises_now_and_then_is_avoided(callers):
+    async def main():
+        async with renderers(2, concurrency=50, delays_s=(0.002,) * 2) as net, net.node("d") as bad:
+            payloads = cycle([b"hit"] * 4 + [b"invalid"])
+
+            @bad.handler("render", concurrency=50)
+            async def render_or_fail(request):
+                return await render(0.002, attrs.evolve(request, payload=next(payloads)))
+
+            await net.converged()
+            errors = []
+
+            async def keep_calling():
+                for _ in range(600 // callers):
+                    try:
+                        await call(net, b"hit")
+                    except RemoteError as error:
+                        errors.append(error)
+
+            await asyncio.gather(*(keep_calling() for _ in range(callers)))
+            return len(errors)
+
+    assert run_in_virtual_time(main()) <= 10  # an equal share would be 40
+
+
+def test_cache_misses_of_others_do_not_excuse_a_slow_member():
+    async def main():
+        async with renderers(3, delays_s=(10 * SLOW_S,)) as net:
+            replies = Counter()
+            for _ in range(5):
+                replies += await call_in_turn(net, 10)
+                replies += await call(net, b"miss")
+            return replies["b"]
 
     assert run_in_virtual_time(main()) == 2
 
