@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from threading import get_ident
 from typing import TYPE_CHECKING
 
 import attrs
@@ -74,7 +75,11 @@ class NodeState:
     def check_loop(self) -> None:
         """Raise LocalProtocolError unless called on the node's event loop."""
         loop = self.loop
-        if loop is not None and running_loop() is not loop:
+        # `running_loop` makes a system call before Python 3.12. asyncio's own loops know the thread
+        # that is running them.
+        if loop is None or getattr(loop, "_thread_id", None) == get_ident():
+            return
+        if running_loop() is not loop:
             raise LocalProtocolError(
                 "this node runs on a different event loop or thread: use `node.blocking` here, "
                 "as in node.blocking.broadcast(...)"
@@ -94,9 +99,7 @@ class NodeState:
 
     def driver_for_broadcast(self) -> "Driver":
         """Like `driver`, but also raise on the wrong event loop or once broadcasts are disabled."""
-        # This runs for every message, so skip the call to `check_loop` in the common case.
-        if self.loop is not None and asyncio.get_running_loop() is not self.loop:
-            self.check_loop()
+        self.check_loop()
         if not self.accepts_broadcasts and self.phase == "draining":
             raise NodeClosed("the node is draining and no longer accepts broadcasts")
         return self.driver()

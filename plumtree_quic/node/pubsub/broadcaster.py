@@ -87,7 +87,7 @@ class Broadcaster:
             or self.after_send is not None
             or self.reject_reason
             or not state.accepts_broadcasts
-            # Replaces `check_loop`, which makes a system call before Python 3.12.
+            # Replaces `check_loop`, which can make a system call.
             or get_ident() != self._thread_id
             or not (state.loop and state.loop.is_running())
         ):

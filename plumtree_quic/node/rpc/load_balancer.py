@@ -179,9 +179,12 @@ class Balancer:
         load = self._better_of_two(members, handler, now)
         self._loads[load.member, handler] = load
         is_quick = now < load.handler.quick_until and load.updated_at and load.latency_s < BUSY_S
-        self._burst = load if is_quick and now < load.handler.streaming_until else None
-        self._burst_remaining = min(MAX_BURST - 1, int(BURST_SHARE * load.handler.in_flight))
-        self._burst_ends_at = now + BURST_WINDOW_S
+        if is_quick and now < load.handler.streaming_until:
+            self._burst = load
+            self._burst_remaining = min(MAX_BURST - 1, int(BURST_SHARE * load.handler.in_flight))
+            self._burst_ends_at = now + BURST_WINDOW_S
+        else:
+            self._burst = None
         return load
 
     def _better_of_two(self, members: Sequence[NodeId], handler: str, now: float) -> MemberLoad:

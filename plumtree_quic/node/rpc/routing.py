@@ -154,7 +154,7 @@ class Router:
         connect_timeout_s: float,
     ) -> bytes:
         """Call `load.member`, and record the outcome for the load balancer."""
-        clock = self._transport.loop.time
+        loop = self._transport.loop
         if not load.in_flight:
             load.waiting_since = now
         load.in_flight += 1
@@ -164,15 +164,15 @@ class Router:
                 load.member, request, now, deadline, connect_timeout_s
             )
         except RemoteError:
-            load.record_exception(now, clock())
+            load.record_exception(now, loop.time())
             raise
         except (LinkError, TimedOut):
-            load.record_failure(now, clock())
+            load.record_failure(now, loop.time())
             raise
         finally:
             load.in_flight -= 1
             load.handler.in_flight -= 1
-        load.record(now, clock())
+        load.record(now, loop.time())
         return reply
 
     def link_down(self, member: NodeId) -> None:

@@ -1,6 +1,7 @@
 """Requests to the handlers of other members, between real nodes."""
 
 import asyncio
+import contextlib
 import functools
 import threading
 import time
@@ -278,3 +279,23 @@ async def test_request_from_another_event_loop_is_rejected(pki):
         assert await a.request(a.id, b"own loop", 30, handler="echo") == b"own loop"
         with pytest.raises(LocalProtocolError, match="different event loop"):
             await asyncio.to_thread(asyncio.run, a.request(a.id, b"", 30, handler="echo"))
+
+
+def test_calls_from_the_thread_that_the_loop_has_left_are_rejected(pki):
+    a = node(pki, "a")
+    a.handler("echo", lambda request: request.payload)
+    with contextlib.closing(asyncio.new_event_loop()) as loop:
+        loop.run_until_complete(a.start())
+        loop.run_until_complete(a.request(a.id, b"", 30, handler="echo"))
+        is_running = threading.Event()
+        loop.call_soon(is_running.set)
+        thread = threading.Thread(target=loop.run_forever)
+        thread.start()
+        is_running.wait()
+        try:
+            with pytest.raises(LocalProtocolError, match="different event loop"):
+                asyncio.run(a.request(a.id, b"", 1, handler="echo"))
+        finally:
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join()
+            loop.run_until_complete(a.shutdown())
