@@ -48,6 +48,9 @@ BURST_SHARE = 2 / 3
 QUICK_S = 0.002
 QUICK_TTL_S = 600.0
 BUSY_S = 0.025
+# A quick reply may take this much longer for each request that its member has pending. It is about
+# the CPU time of one (`benchmarks.requests --cases one`).
+QUEUING_S = 0.000_2
 # Requests count as a stream for this long after a reply that left others pending.
 STREAM_GAP_S = 0.01
 
@@ -117,7 +120,7 @@ class MemberLoad:
         handler.last_latency_s = latency_s
         if handler.in_flight:
             handler.streaming_until = now + STREAM_GAP_S
-        if latency_s < QUICK_S:
+        if latency_s < QUICK_S + self.in_flight * QUEUING_S:
             handler.quick_until = now + QUICK_TTL_S
 
     def record_failure(self, started_at: float, now: float) -> None:

@@ -98,6 +98,16 @@ def test_burst_for_a_slow_handler_is_spread_evenly(latencies_s):
     assert Counter(start_requests(balancer, 4, 1.0)) == {NEAR: 2, OTHER: 2}
 
 
+@pytest.mark.parametrize(("pending", "size"), [(5, 1), (50, MAX_BURST)])
+def test_reply_that_waited_behind_many_others_enables_bursts(pending, size):
+    balancer = make_balancer()
+    for member in (NEAR, OTHER):
+        start_requests(balancer, pending, 1.0, [member])
+        complete(balancer, member, 3 * QUICK_S, 1.0)
+    members = start_requests(balancer, 2 * MAX_BURST, 1.0)
+    assert len(list(next(groupby(members))[1])) == size
+
+
 def test_old_quick_reply_does_not_enable_bursts():
     balancer, now = quick_balancer(), 2.0 + QUICK_TTL_S
     for member in (NEAR, OTHER):
