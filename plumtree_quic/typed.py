@@ -30,9 +30,21 @@ _Item = TypeVar("_Item", bound="Message | Request")
 def encode(value: object, kind: object = None) -> bytes:
     """Return `value` as JSON. A container of pydantic models needs `kind`, such as list[Order].
 
+    The result is decoded again, to check that the value would arrive as it was sent. The check
+    rejects:
+
+    - a secret without a serializer;
+    - infinity and NaN, unless the model sets `ser_json_inf_nan`;
+    - a serializer that loses information, or a validator that changes its own result;
+    - a member of a union that would arrive as another member.
+
+    It accepts a value of another type that converts without loss, such as a `dict` for a dataclass.
+    It skips untyped containers, such as a `dict` without `kind`, and whatever is never serialized:
+    excluded fields, private attributes, and the fields that a subclass adds to a declared pydantic
+    model.
+
     Raises:
         ConfigError: the value has no JSON form, or `decode` would not restore one of its fields.
-            An untyped container, such as a `dict` without `kind`, is not checked.
     """
     if kind is None:
         kind = type(value)
@@ -74,9 +86,10 @@ def typed(function: Callable[..., Any]) -> Callable[[Any], Any]:
     receives the `Message` or `Request`. For a method, write ``typed(self.method)``. A result of
     type `bytes` is returned unchanged.
 
-    An invalid payload never reaches the function. A subscriber skips or dead-letters the message,
-    and a caller gets a `RemoteError` whose `kind` is "InvalidPayload". If a validator raises
-    anything but a validation error, the call fails as if the function had raised it.
+    An invalid payload never reaches the function, and does not affect health. A subscriber skips or
+    dead-letters the message, and a caller gets a `RemoteError` whose `kind` is "InvalidPayload". If
+    a validator raises anything but `ValueError` or `AssertionError`, the call fails as if the
+    function had raised it.
 
     Raises:
         ConfigError: an annotation is missing, cannot be resolved, or has no JSON form, or the
