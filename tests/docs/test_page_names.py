@@ -107,9 +107,10 @@ async def test_fields_counters_and_arguments_on_operator_pages_exist(pki):
         assert named - known - own == set(), name
 
 
-def test_embedding_page_documents_every_exception():
-    text = (ROOT / "docs" / "embedding.md").read_text()
-    assert [name for name in errors.__all__ if f"`{name}`" not in text] == []
+def test_hierarchy_on_the_api_page_explains_every_exception():
+    page = ROOT / "docs" / "api.md"
+    (tree,) = (block.text for block in blocks(page) if block.text.startswith("PlumtreeError\n"))
+    assert sorted(line.split()[0] for line in tree.splitlines()) == sorted(errors.__all__)
 
 
 def test_messages_quoted_in_troubleshooting_exist_in_the_source():
