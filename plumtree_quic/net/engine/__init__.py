@@ -227,7 +227,7 @@ class Engine(Protocol):
         """Return the datagrams that can be sent now, each with its destination address."""
 
     def get_timer(self) -> float | None:
-        """Return the time at which `handle_timer` must next be called."""
+        """Return when `handle_timer` must next be called, or infinity. aioquic may return None."""
 
     def handle_timer(self, now: float) -> None:
         """Handle the timers that are due."""
