@@ -21,9 +21,9 @@ _REASONS = {
     "policy, or unsubscribe",
     "wildcard": "this node may no longer read {topic}, so a wildcard subscriber skips it: allow "
     "`read` in its policy, or restart the subscriber to accept this",
-    "publish": "this node keeps rejecting {origin} on {topic}: allow it to join and publish in "
+    "publish": "this node {rejects} {origin} on {topic}: allow it to join and publish in "
     "this node's policy, or stop the publisher",
-    "plaintext": "this node keeps rejecting plaintext from {origin} on {topic}: add the topic to "
+    "plaintext": "this node {rejects} plaintext from {origin} on {topic}: add the topic to "
     "private_topics in the publisher's policy",
     "unlisted": "this node cannot decrypt {topic} from {origin}: add the topic to private_topics "
     "in this node's policy",
@@ -97,11 +97,12 @@ class RecurringProblems:
             if each.count < MIN_OCCURRENCES and now - each.counted_at <= RECENT_S
             if each.problem.kind in ("publish", "plaintext")
         ]
-        reasons = describe_problems(problems)
-        return tuple(each.replace("keeps rejecting", "recently rejected", 1) for each in reasons)
+        return tuple(describe_problems(problems, rejects="recently rejected"))
 
 
-def describe_problems(problems: Sequence[AccessProblem]) -> Iterator[str]:
+def describe_problems(
+    problems: Sequence[AccessProblem], rejects: str = "keeps rejecting"
+) -> Iterator[str]:
     """Yield one reason for each kind of problem, since other members can cause any number."""
     for kind, template in _REASONS.items():
         if found := [problem for problem in problems if problem.kind == kind]:
@@ -111,7 +112,8 @@ def describe_problems(problems: Sequence[AccessProblem]) -> Iterator[str]:
                 topic = f"{topic[:MAX_TOPIC_CHARACTERS]}..."
             if others := len({(each.topic, each.origin) for each in found}) - 1:
                 topic += f" (and {others} more)"
-            yield f"{template.format(topic=topic, origin=first.origin)}; {_compare_digests(first)}"
+            reason = template.format(rejects=rejects, topic=topic, origin=first.origin)
+            yield f"{reason}; {_compare_digests(first)}"
 
 
 def _compare_digests(problem: AccessProblem) -> str:
