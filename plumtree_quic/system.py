@@ -266,6 +266,15 @@ def sync(descriptor: int) -> None:
     os.fsync(descriptor)
 
 
+def sync_directory(directory: Path) -> None:
+    """Make the creation or renaming of files in `directory` durable. Raises OSError."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        sync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
 def is_clock_synchronized() -> bool | None:
     """Return whether the kernel reports the clock as synchronized (NTP), or None if unknown."""
     import ctypes

@@ -32,7 +32,6 @@ from plumtree_quic.security.diagnostics import (
     describe_key,
     explain,
     extension_of,
-    public_key_of,
     uris_of,
 )
 from plumtree_quic.security.identity import (
@@ -43,6 +42,7 @@ from plumtree_quic.security.identity import (
     check_key,
     is_issued_by,
     parse_identity,
+    public_key_of,
 )
 from plumtree_quic.security.policy import spki_sha256_of
 from plumtree_quic.security.renewed_cas import best_path_first, first_to_expire

@@ -30,7 +30,7 @@ from plumtree_quic.config.textfiles import PIPE_TIMEOUT_S, read_bytes
 from plumtree_quic.errors import ConfigError, CredentialsError, Diagnostic, quote
 from plumtree_quic.ids import MAX_INSTANCE_BYTES, MAX_ZONE_BYTES, NodeId
 from plumtree_quic.security.crl import MAX_CRL_FILE_BYTES, CrlFile, read_crls
-from plumtree_quic.security.diagnostics import REISSUE_HINT, explain, is_ca, public_key_of
+from plumtree_quic.security.diagnostics import REISSUE_HINT, explain, is_ca
 from plumtree_quic.security.formats import is_pkcs12, read_certificates, read_private_key, to_der
 from plumtree_quic.security.identity import (
     MAX_CHAIN_CERTIFICATES,
@@ -41,6 +41,7 @@ from plumtree_quic.security.identity import (
     is_issued_by,
     parse_certificates,
     parse_identity,
+    public_key_of,
 )
 from plumtree_quic.security.issuers import complete_path
 from plumtree_quic.security.renewed_cas import best_path_first, first_to_expire

@@ -25,6 +25,7 @@ from plumtree_quic.security.identity import (
     is_issued_by,
     is_strong_key,
     may_issue_node_certs,
+    public_key_of,
 )
 
 REISSUE_HINT = "issue a new one (for development: plumtree-quic certs --force NAME)"
@@ -76,7 +77,7 @@ def _explain_key(
 
 
 def describe_key(public_key: object) -> str:
-    """Return the type and size of a public key."""
+    """Return the type and size of a key from `public_key_of`."""
     if isinstance(public_key, ec.EllipticCurvePublicKey):
         curve = public_key.curve.name
         return {"secp256r1": "P-256", "secp384r1": "P-384", "secp521r1": "P-521"}.get(curve, curve)
@@ -84,7 +85,7 @@ def describe_key(public_key: object) -> str:
         exponent = public_key.public_numbers().e
         suffix = f" with an exponent of {exponent.bit_length()} bits" if exponent > 1 << 32 else ""
         return f"RSA {public_key.key_size}{suffix}"
-    if public_key is None:
+    if isinstance(public_key, Exception):
         return "unknown"
     return type(public_key).__name__.removesuffix("PublicKey")
 
@@ -152,14 +153,6 @@ def _explain_identity(leaf: x509.Certificate) -> str:
         f"belongs to trust domain {node_id.trust_domain!r}, which does not match trust_domain; "
         "use a certificate from the configured domain, or correct trust_domain"
     )
-
-
-def public_key_of(cert: x509.Certificate) -> object:
-    """Return the public key of `cert`, or None if it is malformed or unsupported."""
-    try:
-        return cert.public_key()
-    except (ValueError, UnsupportedAlgorithm):
-        return None
 
 
 def uris_of(cert: x509.Certificate) -> list[str]:

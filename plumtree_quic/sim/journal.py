@@ -96,8 +96,7 @@ class Detection:
     """Seconds from a crash until the survivors detected it, or None if they did not."""
 
     name: str
-    first_suspected_s: float | None  # until the first survivor suspected the node
-    suspected_s: float | None  # until every survivor suspected it
+    suspected_s: float | None  # until every survivor suspected the node
     failed_s: float | None  # until every survivor declared it dead
 
 
@@ -403,7 +402,6 @@ class Journal:
         failed = self._detection_delays(MemberFailed, crashed.name, crashed_at)
         return Detection(
             crashed.name,
-            min(suspected.values(), default=None),
             _slowest_delay(suspected, survivors),
             _slowest_delay(failed, survivors),
         )
