@@ -76,7 +76,7 @@ def members(node: Node) -> dict[str, Any]:
 
 
 def peers(node: Node) -> dict[str, Any]:
-    """Return this node's links (connections to peers)."""
+    """Return this node's links."""
     return {"peers": [_format_peer(peer) for peer in node.peers()]}
 
 

@@ -1,4 +1,4 @@
-"""Frames that set up and manage a link (a QUIC connection): Hello, credit and certificates."""
+"""Frames that set up and manage a link: Hello, credit and certificates."""
 
 from enum import IntEnum, IntFlag
 
@@ -78,7 +78,7 @@ class Hello:
         replaces: the `link_id` of the older link that this link replaces, or empty.
         wanted: whether the sender has chosen the receiver as a neighbor.
         receiver_record: the sender's latest copy of the receiver's record. If the receiver has lost
-            its state, this tells it which epochs (start times) it has already used.
+            its state, this tells it which epochs it has already used.
     """
 
     major: int

@@ -1,8 +1,8 @@
 """MTU black hole recovery: replaces a link whose large packets no longer arrive.
 
-qh3, one of the QUIC implementations, cannot reduce the packet size of an existing link (a QUIC
-connection), so a replacement link is dialed with small packets. A stalled or unreachable peer looks
-like a black hole too, so the original ("stuck") link is probed once more before it is closed.
+qh3, one of the QUIC implementations, cannot reduce the packet size of an existing link, so a
+replacement link is dialed with small packets. A stalled or unreachable peer looks like a black hole
+too, so the original ("stuck") link is probed once more before it is closed.
 """
 
 from collections.abc import Callable

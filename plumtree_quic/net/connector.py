@@ -1,4 +1,4 @@
-"""Creates links (QUIC connections), each with the QUIC engine that suits its network path."""
+"""Creates links, each with the QUIC engine that suits its network path."""
 
 from collections.abc import Callable
 

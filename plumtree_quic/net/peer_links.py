@@ -1,7 +1,7 @@
 """Duplicate link resolution: chooses the active link when a peer has several.
 
-Two nodes briefly have several links (QUIC connections) after a simultaneous dial, after a restart,
-and while one link replaces another. Both nodes must choose the same link.
+Two nodes briefly have several links after a simultaneous dial, after a restart, and while one link
+replaces another. Both nodes must choose the same link.
 """
 
 from collections.abc import Callable
@@ -42,7 +42,7 @@ class PeerLinks:
 
     Args:
         is_wanted: returns whether this node wants a link to a given peer.
-        emit: called with each event for the driver (the I/O layer above).
+        emit: called with each event for the driver.
         dirty: the endpoint's set of links with data to send.
         on_link_up: called with each link that becomes active, and the current time.
     """
@@ -58,7 +58,7 @@ class PeerLinks:
     def add(self, link: Link, now: float) -> None:
         """Add a newly established link, and resolve any conflict with the active one.
 
-        - A newer epoch (process start time) wins immediately, because the peer has restarted.
+        - A newer epoch wins immediately, because the peer has restarted.
         - The new link wins if either node's Hello (first frame) marks it as a replacement.
         - Otherwise the active link is pinged. If the liveness check times out, the new link wins.
           If it succeeds, this was a simultaneous dial and `_rank` breaks the tie.

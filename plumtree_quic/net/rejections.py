@@ -64,7 +64,7 @@ class Rejections:
     counts: dict[str, int] = attrs.field(factory=lambda: dict.fromkeys(REJECTION_REASONS, 0))
 
     def record_failed_handshake(self, link: Link, now: float) -> None:
-        """Count and log a link (QUIC connection) that ended before the Hello exchange completed."""
+        """Count and log a link that ended before the Hello exchange completed."""
         failure = link.engine.failure
         if failure is not None:
             self._counters.rejected += 1

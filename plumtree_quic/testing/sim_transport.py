@@ -1,7 +1,7 @@
 """A simulated transport for test nodes, with no sockets and no encryption.
 
-The nodes and their drivers (the I/O layer) are real. Their links (peer connections) come from the
-simulator (sim/endpoint.py) and run on the test's event loop.
+The nodes and their drivers are real. Their links come from the simulator (sim/endpoint.py) and run
+on the test's event loop.
 """
 
 import asyncio

@@ -1,8 +1,8 @@
 """The stateful per-link codec, which replaces repeated origin keys with small indexes.
 
-An origin is identified by its member key and epoch (start time). IHave and Digest frames use
-different lanes (QUIC streams), which are not ordered relative to each other, so each has its own
-index table. Both encode an origin as a varint:
+An origin is identified by its member key and epoch. IHave and Digest frames use different lanes,
+which are not ordered relative to each other, so each has its own index table. Both encode an origin
+as a varint:
 
 - 0: a member key and epoch follow, and are assigned the next index.
 - 1: clear the table. Another varint follows.

@@ -1,9 +1,8 @@
 """The packet engine interface and the registry of engines.
 
-An engine is the QUIC implementation behind one link (a connection to a peer). `Link` and `Endpoint`
-depend only on `Engine` and the types in this module. aioquic performs every handshake, because the
-certificate check hooks into its TLS stack; the engine chosen by selection.py then takes over the
-connection.
+An engine is the QUIC implementation behind one link. `Link` and `Endpoint` depend only on `Engine`
+and the types in this module. aioquic performs every handshake, because the certificate check hooks
+into its TLS stack; the engine chosen by selection.py then takes over the connection.
 
 To add an engine, create a module or package here that implements `EngineModule`, and add it to
 `ENGINES` and to the choices of `engine` in config/protocol.py. Engines are imported lazily.

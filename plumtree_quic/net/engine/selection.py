@@ -1,4 +1,4 @@
-"""Selects the packet engine (the QUIC implementation) for a node and each of its connections."""
+"""Selects the packet engine for a node and each of its connections."""
 
 import attrs
 

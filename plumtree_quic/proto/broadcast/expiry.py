@@ -1,9 +1,9 @@
 """Expires the state of departed origins without ever redelivering their messages.
 
-An origin (publisher) expires when it is no longer a member and its newest message is too old to be
-accepted. Before discarding the origin's state, the node raises the global floor. This watermark is
-a timestamp that never decreases, and is at least the signing time of every expired message. Each
-new origin inherits the current floor: its bundles count as already seen if they were signed at or
+An origin expires when it is no longer a member and its newest message is too old to be accepted.
+Before discarding the origin's state, the node raises the global floor. This watermark is a
+timestamp that never decreases, and is at least the signing time of every expired message. Each new
+origin inherits the current floor: its bundles count as already seen if they were signed at or
 before that time.
 
 Deduplication therefore does not depend on clocks, which only affect how soon origins expire. If

@@ -8,8 +8,7 @@ from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.missing import StreamKey
 from plumtree_quic.proto.effects import Effect, GraftSent, Send
 
-# The maximum number of ranges in a frame, and also of streams. A stream (not a QUIC stream) is the
-# messages of one origin (publisher) in one epoch (process lifetime).
+# The maximum number of ranges in a frame, and also of streams.
 MAX_GRAFT_RANGES = 64
 
 

@@ -6,9 +6,9 @@ acks would cost more than the pushes. So an IHAVE is one of:
 
 - urgent, sent within `ihave_interval`: if the peer may have no other source, or after a sign of
   failure (plumtree.py decides);
-- rotating: outside a full mesh, the links within a zone (e.g. a data center) take turns, with about
-  two turns per late interval. A node then gets IHAVEs from some neighbor that often, whatever the
-  message rate, and each frame covers many bundles;
+- rotating: outside a full mesh, the links within a zone take turns, with about two turns per late
+  interval. A node then gets IHAVEs from some neighbor that often, whatever the message rate, and
+  each frame covers many bundles;
 - late, sent within the late interval: all the others.
 
 While an IHAVE waits, the peer often announces the same bundles, and then needs none.

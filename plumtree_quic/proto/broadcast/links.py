@@ -1,8 +1,7 @@
 """Per-link state for the broadcast trees: zone, latency, congestion and graft rate limit.
 
-Each link is assigned one bit, so a set of links is a bitmask. A link carries several lanes (QUIC
-streams): the gossip lane for normal messages, and the bulk lane for chunks of large ones. A zone is
-a configured group of nearby members, such as a data center.
+Each link is assigned one bit, so a set of links is a bitmask. A link carries several lanes: the
+gossip lane for normal messages, and the bulk lane for chunks of large ones.
 """
 
 from collections.abc import Sequence
@@ -28,7 +27,7 @@ class TreeLink:
         graft_bucket: rate limit for the peer's grafts.
         latency_s: one-way frame latency, including retransmissions.
         silent_after_s: how long an acknowledgment from the peer may take.
-        eager_origin_count: number of origins (publishers) for which the link is eager.
+        eager_origin_count: number of origins for which the link is eager.
         failures: number of consecutive grafts that the peer left unanswered.
         demoted: whether the peer is barred from becoming a parent.
         lag_s: mean time by which this peer's push trails another peer's IHAVE for the same message.

@@ -1,7 +1,7 @@
 """Broadcast tree maintenance: eager peers, parent selection, pruning and path optimization.
 
-Each origin (publisher) is the root of its own tree. A node receives eager pushes of bundles from
-one parent, and forwards them to its children. A peer that pushes a duplicate is pruned.
+Each origin is the root of its own tree. A node receives eager pushes of bundles from one parent,
+and forwards them to its children. A peer that pushes a duplicate is pruned.
 
 Members can be grouped into zones, such as data centers. An origin pushes to one neighbor in each
 other zone, called the bridge. Other nodes push across zones only when grafted.

@@ -2,8 +2,8 @@
 
 The publisher sends messages in bundles. A coverage query (coverage.py) travels down its broadcast
 tree and asks which members have the oldest bundles. A bundle leaves the send window (window.py)
-once all members have confirmed it. There is one window per lane (QUIC stream). A query is
-incomplete if it ends before all members have confirmed.
+once all members have confirmed it. There is one window per lane. A query is incomplete if it ends
+before all members have confirmed.
 
 A member that stays behind for too long is marked as lagging (receivers.py): the publisher stops
 waiting for it, and probes it periodically until it catches up.
@@ -36,7 +36,7 @@ RETRY_INTERVAL_S = 0.5
 WIDE_DURATION_S = 10.0
 # If throughput stays below this for `Receivers.max_lag_s`, the slowest member is marked as lagging.
 MIN_BYTES_PER_S = 16_000
-# Chunks (the parts of a large message) have their own sequence ranges, lane and window.
+# Chunks have their own sequence ranges, lane and window.
 _LANES = (Lane.GOSSIP, Lane.BULK)
 
 

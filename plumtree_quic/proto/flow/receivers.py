@@ -6,8 +6,7 @@ live member that joined before the message was sent, except for lagging members.
 as lagging in two cases:
 
 - It has left a message unconfirmed for `max_lag_s`, so caches will soon evict that message.
-- For MAX_SLOW_S, the member's confirmations have been far slower than the median of its zone (a
-  configured group of nearby members, such as a data center).
+- For MAX_SLOW_S, the member's confirmations have been far slower than the median of its zone.
 
 Lagging members are probed separately, and are reinstated after confirming several probes in a row.
 """

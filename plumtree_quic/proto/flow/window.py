@@ -52,7 +52,7 @@ class _SentBundle:
 
 
 class SendWindow:
-    """The in-flight bundles of one lane (QUIC stream). Times are monotonic seconds.
+    """The in-flight bundles of one lane. Times are monotonic seconds.
 
     Attributes:
         limit: maximum bytes in flight.

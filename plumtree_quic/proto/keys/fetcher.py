@@ -1,9 +1,9 @@
 """Decides whom to ask for the key of a private topic, and when.
 
-A key is held by its origin (publisher) and by the topic's readers. A node first asks over the links
-that it has. A reader that is still fetching the key replies once it has it, so a key spreads along
-the links between readers, and only one reader of each connected group has to dial the origin.
-If the first attempt fails, the node also asks through relays; see routes.py.
+A key is held by its origin and by the topic's readers. A node first asks over the links that it
+has. A reader that is still fetching the key replies once it has it, so a key spreads along the
+links between readers, and only one reader of each connected group has to dial the origin. If the
+first attempt fails, the node also asks through relays; see routes.py.
 
 A fetch that fails becomes dormant for as long as the node retains a message that needs the key. It
 resumes briefly when a possible holder returns, when the policy changes, and at long intervals.

@@ -60,9 +60,9 @@ class LegacyVisibility:
     def may_suspect(self, voter: NodeId, suspect: NodeId) -> bool:
         """Whether a SUSPECT vote by `voter` against `suspect` counts.
 
-        Normally only the suspect's monitors (nearby members in the overlay) may vote. In a mixed
-        cluster, a legacy member may be unable to see most of its monitors, so they cannot probe it.
-        Any member that legacy nodes can see may then vote against it.
+        Normally only the suspect's monitors may vote. In a mixed cluster, a legacy member may be
+        unable to see most of its monitors, so they cannot probe it. Any member that legacy nodes
+        can see may then vote against it.
         """
         if self._is_monitor(voter, suspect):
             return True

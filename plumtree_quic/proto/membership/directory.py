@@ -48,7 +48,7 @@ def ring_positions(node_id: NodeId, ring_count: int) -> tuple[int, ...]:
 
 
 def is_zoned(ring: int, ring_count: int) -> bool:
-    """Whether this ring is split into one ring per zone (a group of nearby members).
+    """Whether this ring is split into one ring per zone.
 
     Half of the rings are zoned, with a minimum of two. Ring 0 is always global, which keeps the
     cluster connected.

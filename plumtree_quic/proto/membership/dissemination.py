@@ -4,9 +4,9 @@ Each update is sent once on the control stream of every link, but never back to 
 It is also piggybacked on a limited number of probes (SWIM, section 4.1), which are datagrams and so
 bypass congested streams.
 
-An update spreads faster than the matching record (the member's signed addresses and metadata). A
-node that has fetched a changed record therefore tells its neighbors that they can now fetch it too.
-This "offer" is a Records frame that contains the update but no record.
+An update spreads faster than the matching record. A node that has fetched a changed record
+therefore tells its neighbors that they can now fetch it too. This "offer" is a Records frame that
+contains the update but no record.
 """
 
 import math

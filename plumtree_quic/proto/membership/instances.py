@@ -28,7 +28,7 @@ class InstanceLimiter:
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._identities: dict[NodeId, _Identity] = {}
-        # Each instance's identity, and the epoch (start time) that it is sorted under.
+        # Each instance's identity, and the epoch that it is sorted under.
         self._tracked: dict[MemberKey, tuple[_Identity, int]] = {}
 
     def update(self, node_id: NodeId, key: MemberKey, epoch: int, *, is_live: bool) -> None:

@@ -82,7 +82,7 @@ class MemberTable:
         wall_ms: the wall clock in Unix milliseconds, used only for validity checks.
         directory: in simulations, members that are alive from the start. All nodes share it, and
             `get` copies a member into the table on first access.
-        max_instances: how many processes may share one identity (certificate URI).
+        max_instances: how many processes may share one identity.
     """
 
     def __init__(

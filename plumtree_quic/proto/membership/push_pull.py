@@ -3,7 +3,7 @@
 Members are grouped into 256 buckets by key. One node sends a hash per bucket, then both exchange
 the entries of the buckets that differ. An entry is unsigned and holds only a member's state and
 rank, which is (epoch, incarnation). Where the peer's entry is newer, a node then requests the
-member's record (its signed description of itself) and signed state updates.
+member's record and signed state updates.
 """
 
 from math import inf

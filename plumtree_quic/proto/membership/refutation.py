@@ -1,7 +1,6 @@
 """Refutation of suspicions, and this node's other announcements about itself (ALIVE, LEFT).
 
-The node signs two things: state updates, and its record (which lists its addresses and metadata).
-Both carry its epoch (start time) and SWIM incarnation.
+The node signs two things: state updates, and its record. Both carry its epoch and SWIM incarnation.
 """
 
 from collections.abc import Callable

@@ -20,7 +20,7 @@ VOTES_EXPECTED = 3
 MAX_TIMEOUT_MULT = 3.0
 """The timeout with a single vote, as a multiple of the minimum."""
 MAX_VOTES_PER_IDENTITY = 2
-"""The cap on votes from one identity (certificate URI). The suspect's own identity is exempt.
+"""The cap on votes from one identity. The suspect's own identity is exempt.
 
 This limits Sybil attacks: anyone with an identity's private key can create any number of members.
 """

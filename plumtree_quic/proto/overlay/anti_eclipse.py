@@ -1,9 +1,9 @@
 """Eclipse attack defense: adds random peers when one identity dominates a node's neighbors.
 
 Neighbors are the members adjacent to a node on several hash rings, and ring positions derive from
-node IDs. Anyone with the private key of an identity (a certificate URI) can create any number of
-IDs, and about twenty chosen IDs are enough to occupy every position next to a victim. Links to
-random members keep the victim connected to the rest of the cluster.
+node IDs. Anyone with the private key of an identity can create any number of IDs, and about twenty
+chosen IDs are enough to occupy every position next to a victim. Links to random members keep the
+victim connected to the rest of the cluster.
 """
 
 from collections import Counter

@@ -4,8 +4,8 @@ As in Rapid (Suresh et al., ATC 2018, section 4.1), independent hashes place eve
 Linking each node to its successor and predecessor on every ring gives a well-connected graph of
 constant degree. All nodes compute the same rings from the member list, so no negotiation is needed.
 
-Half of the rings are "zoned": each zone (such as a data center) has its own version, which gives
-every node nearby neighbors. The other rings are "global": they hold all members and connect zones.
+Half of the rings are "zoned": each zone has its own version, which gives every node nearby
+neighbors. The other rings are "global": they hold all members and connect zones.
 
 A node has a fixed number of neighbor slots on each ring, and fills them by walking outward from its
 position. If a member is suspect or unreachable, the next member on the ring is its "substitute".
@@ -113,8 +113,8 @@ class Rings:
 
     Attributes:
         suspects, unreachable: members that cannot fill a slot.
-        is_partial: whether most members' records (signed self-descriptions) are still missing. If
-            so, zoned rings are skipped, because only a member's record gives its zone.
+        is_partial: whether most members' records are still missing. If so, zoned rings are skipped,
+            because only a member's record gives its zone.
     """
 
     def __init__(

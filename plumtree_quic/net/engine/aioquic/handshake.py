@@ -1,4 +1,4 @@
-"""Performs a connection's handshake, then hands it to an engine (a QUIC implementation)."""
+"""Performs a connection's handshake, then hands it to an engine."""
 
 from typing import Any
 

@@ -1,8 +1,8 @@
 """A joining node's first anti-entropy sync: selects the peer that supplies its baseline.
 
 The baseline is the set of messages that predate the join, which the node skips. The node syncs on
-its first link only, and takes everything in that peer's digest (its list of messages) as the
-baseline. Other digests are buffered until that sync ends. baseline.py interprets the digests.
+its first link only, and takes everything in that peer's digest as the baseline. Other digests are
+buffered until that sync ends. baseline.py interprets the digests.
 """
 
 from collections.abc import Iterable

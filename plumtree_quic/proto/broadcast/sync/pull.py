@@ -1,10 +1,10 @@
 """The pull side of anti-entropy: turns peers' digests into paced retransmission requests.
 
-A digest has one entry per stream (the messages of one publisher between restarts), listing the
-ranges of sequence numbers (IDs) that the peer holds. These are requested in pages. A page is about
-PAGE_BYTES of messages, or a few chunks of a large message. Enough pages are kept in flight per link
-to hide the round trip, and at least two. Links and streams take turns. Pages are paced by their
-measured processing cost, and by the time that is left before peers evict the messages.
+A digest has one entry per stream, listing the ranges of sequence numbers (IDs) that the peer holds.
+These are requested in pages. A page is about PAGE_BYTES of messages, or a few chunks of a large
+message. Enough pages are kept in flight per link to hide the round trip, and at least two. Links
+and streams take turns. Pages are paced by their measured processing cost, and by the time that is
+left before peers evict the messages.
 
 Requests reach at most MAX_AHEAD_IDS beyond the highest sequence number seen; the next sync finds
 the rest. The highest seen number is a safe reference point because only a message signed by the
