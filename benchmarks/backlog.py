@@ -46,7 +46,8 @@ def make_node(folder: Path, name: str, delegate: Delegate, **options: object) ->
 
 async def serve(folder: Path, instance: str, seed: str, key_count: int) -> None:
     """Run a replica, which answers each line of its standard input with its state."""
-    suspicions, finished_at = Suspicions(), []
+    suspicions = Suspicions()
+    finished_at = []
     node = make_node(folder, "worker", suspicions, seeds=[seed], instance=instance)
 
     async def work(message: Message) -> None:
@@ -82,7 +83,9 @@ class Replica:
 
 
 async def measure(options: argparse.Namespace, folder: Path) -> bool:
-    ca, suspicions, replicas = DevCa.create(folder, trust_domain="bench"), Suspicions(), []
+    ca = DevCa.create(folder, trust_domain="bench")
+    suspicions = Suspicions()
+    replicas = []
     ca.issue("api")
     ca.issue("worker")
 
@@ -109,7 +112,8 @@ async def measure(options: argparse.Namespace, folder: Path) -> bool:
         try:
             for _ in range(options.replicas):
                 await start()
-            first, idle_mb = replicas[0], replicas[0].state["memory_mb"]
+            first = replicas[0]
+            idle_mb = replicas[0].state["memory_mb"]
             while (missing := options.messages - (await first.poll())["backlog"]) > 0:
                 for _ in range(max(missing, 1_000) // options.batch):
                     receipt = await api.broadcast_many(
@@ -117,7 +121,8 @@ async def measure(options: argparse.Namespace, folder: Path) -> bool:
                     )
                     await asyncio.sleep(0)
                 await receipt.covered(timeout=TIMEOUT_S)
-            backlog, added_mb = first.state["backlog"], first.state["memory_mb"] - idle_mb
+            backlog = first.state["backlog"]
+            added_mb = first.state["memory_mb"] - idle_mb
             print(f"backlog: {backlog:,} messages, {added_mb:.0f} MB more on a replica")
             started_at = time.monotonic()
             await start()

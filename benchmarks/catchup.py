@@ -79,7 +79,8 @@ class Bench:
         took_s = time.monotonic() - started_at
         published = await self.publisher.wait("published", timeout_s=TIMEOUT_S)
         self.seq = published["last_seq"]
-        latencies, longest_s = Counter(), 0.0
+        latencies = Counter()
+        longest_s = 0.0
         for worker in self.others:
             worker.send("report")
             report = await worker.wait("report")
@@ -89,7 +90,8 @@ class Bench:
 
     async def paced(self, is_done):
         """Publish at `--rate`, one second at a time, until `is_done()`. Return p50 and p99."""
-        latencies, longest_s = Counter(), 0.0
+        latencies = Counter()
+        longest_s = 0.0
         while not is_done():
             more, longest_now_s, _ = await self.publish(int(self.options.rate), self.options.rate)
             latencies += more
@@ -103,7 +105,8 @@ class Bench:
 
     async def publish_large(self):
         """Publish one large message from an otherwise silent node. Return the delivery time."""
-        workers, publisher = (self.publisher, *self.others), self.others[0]
+        workers = (self.publisher, *self.others)
+        publisher = self.others[0]
         for worker in workers:
             await self.expect(worker, 1, 0, publisher)
         started_at = time.monotonic()

@@ -113,7 +113,8 @@ def measure(args: argparse.Namespace) -> list[dict]:
             for name, count, work in cases(client, parent_end, args.count, args.size):
                 best = {"case": name, "per_s": 0.0, "cpu_us": 0.0}
                 for _ in range(args.rounds):
-                    started_at, cpu = time.perf_counter(), cpu_s(process)
+                    started_at = time.perf_counter()
+                    cpu = cpu_s(process)
                     work()
                     rate = count / (time.perf_counter() - started_at)
                     used_us = 1e6 * (cpu_s(process) - cpu) / count

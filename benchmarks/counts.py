@@ -120,7 +120,9 @@ class Clock(selectors.DefaultSelector):
 
     def __init__(self) -> None:
         super().__init__()
-        self.now, self.turn, self._wall = 1_000.0, 0, time.time()
+        self.now = 1_000.0
+        self.turn = 0
+        self._wall = time.time()
 
     def select(self, timeout: float | None = None) -> list:
         self.turn += 1
@@ -145,9 +147,11 @@ class Tally:
     is_counting = False
 
     def __init__(self, clock: Clock) -> None:
-        self.datagrams = self.turns = 0
+        self.datagrams = 0
+        self.turns = 0
         self.calls = cProfile.Profile()
-        self._clock, self._turn = clock, 0
+        self._clock = clock
+        self._turn = 0
 
     @classmethod
     def patch_event_loop(cls) -> None:
@@ -191,8 +195,10 @@ class Socket:
     all: ClassVar[dict[tuple[str, int], "Socket"]] = {}
 
     def __init__(self, address: tuple[str, int], on_datagrams: Callable[[list], None]) -> None:
-        self.address, self._on_datagrams = address, on_datagrams
-        self._tally, self._context = Tally.current.get(), contextvars.copy_context()
+        self.address = address
+        self._on_datagrams = on_datagrams
+        self._tally = Tally.current.get()
+        self._context = contextvars.copy_context()
         self._arriving: dict[float, list] = {}
 
     @classmethod
@@ -251,7 +257,9 @@ async def _count(engine: str, cases: Sequence[Case], clock: Clock, keys: str) ->
     from plumtree_quic import Node, QuicConfig, Request
     from plumtree_quic.security.certs import DevCa
 
-    authority, nodes, arrived = DevCa.create(keys), [], 0
+    authority = DevCa.create(keys)
+    nodes = []
+    arrived = 0
     all_publish = isinstance(cases[0], AllPublish)
     node_count = cases[0].nodes if all_publish else 1 + READERS
 
@@ -281,7 +289,8 @@ async def _count(engine: str, cases: Sequence[Case], clock: Clock, keys: str) ->
     async def send_requests(case: Requests, numbers: Iterator[int]) -> None:
         nonlocal arrived
         Tally.current.set(tallies[0])
-        payload, handler = bytes(case.size), "wait" if case.awaits else "echo"
+        payload = bytes(case.size)
+        handler = "wait" if case.awaits else "echo"
         for each in numbers:
             if case.to_any:
                 await nodes[0].request_any(payload, handler=handler)
@@ -291,7 +300,8 @@ async def _count(engine: str, cases: Sequence[Case], clock: Clock, keys: str) ->
 
     async def publish(case: Case, publisher: int, numbers: range) -> None:
         Tally.current.set(tallies[publisher])
-        started_at, payload = clock.now, bytes(case.size)
+        started_at = clock.now
+        payload = bytes(case.size)
         for each in numbers:
             if case.rate is not None:
                 await asyncio.sleep(started_at + each / case.rate - clock.now)
@@ -325,7 +335,8 @@ async def _count(engine: str, cases: Sequence[Case], clock: Clock, keys: str) ->
         await send(case, node_count if all_publish else WARM_UP_MESSAGES)
         await asyncio.sleep(SETTLE_S)
         before, blocks_before = snapshot()
-        arrived, expected = 0, (node_count - 1) * case.count
+        arrived = 0
+        expected = (node_count - 1) * case.count
         await send(case, case.count)
         await asyncio.sleep(DRAIN_S)
         after, blocks = snapshot()
@@ -366,7 +377,8 @@ def count_all() -> dict[str, Counts]:
 
 def compare(stored: dict[str, Counts], found: dict[str, Counts]) -> tuple[list[str], list[str]]:
     """Describe each count that rose, and each that fell, by more than its tolerance."""
-    rose, fell = [], []
+    rose = []
+    fell = []
     for case, nodes in found.items():
         for node, counts in nodes.items():
             for metric, now in counts.items():

@@ -52,7 +52,8 @@ def measure(options, directory):
     """Start the nodes, run the phases, and return their results."""
     ca = DevCa.create(directory / "certs", trust_domain="bench")
     context = multiprocessing.get_context("spawn")
-    pipes, processes = [], []
+    pipes = []
+    processes = []
     for number in range(options.nodes):
         ca.issue(f"n{number}")
         parent_end, child_end = context.Pipe()
@@ -160,8 +161,10 @@ async def run_phase(node, messages, payload, count, rate, sends, large, sends_la
         tasks.append(asyncio.create_task(send_small(node, count, rate)))
     if sends_large:
         tasks.append(asyncio.create_task(send_large(node, payload, count / rate / 10)))
-    small, large_latency = [], 0.0
-    left, awaits_large = count, large
+    small = []
+    large_latency = 0.0
+    left = count
+    awaits_large = large
     while left or awaits_large:
         message = await anext(messages)
         seconds = (time.monotonic_ns() - int.from_bytes(message.payload[:STAMP_BYTES])) / 1e9

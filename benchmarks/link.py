@@ -47,7 +47,8 @@ BULK_BYTES = 16_384
 SMALL_BYTES = 100
 WARM_UP_FRACTION = 0.1
 LATENCY_S = 0.000_1
-TARGET_RATIO, REQUIRED_RATIO = 0.5, 0.7
+TARGET_RATIO = 0.5
+REQUIRED_RATIO = 0.7
 MAX_RSS_GROWTH_MIB = 4.0
 """Allowed RSS growth in the second half of a --check run (an estimate)."""
 
@@ -105,10 +106,13 @@ class LinkSide:
 
     def _on_received(self, message):
         if isinstance(message, Direct):
-            lane, number, size = Lane.DIRECT, message.seq, len(message.payload)
+            lane = Lane.DIRECT
+            number = message.seq
+            size = len(message.payload)
         elif isinstance(message, Gossip | Repair):
             lane = Lane.GOSSIP if isinstance(message, Gossip) else Lane.SYNC
-            number, size = message.bundle.first, message.bundle.body_bytes
+            number = message.bundle.first
+            size = message.bundle.body_bytes
         else:
             return
         self.got[lane] += 1
@@ -182,7 +186,8 @@ class UdpWire:
         a.endpoint.dial(self.sockets[b].address, None, self.loop.time())
 
     async def run(self, done):
-        self.done, self.waiting = done, self.loop.create_future()
+        self.done = done
+        self.waiting = self.loop.create_future()
         for side in self.ends:
             self._turn(side)
         await asyncio.wait_for(self.waiting, 120)
@@ -272,7 +277,8 @@ def ours_in_memory(keys, packet_bytes, frames, frame_bytes):
     warm = int(frames * WARM_UP_FRACTION)
     a.to_send = warm
     wire.run(lambda: b.got[Lane.DIRECT] >= warm)
-    before, clock = packets_of(a, b), Stopwatch()
+    before = packets_of(a, b)
+    clock = Stopwatch()
     a.to_send = frames
     wire.run(lambda: b.got[Lane.DIRECT] >= warm + frames)
     result = summarize(frames, frame_bytes, packets_of(a, b) - before, *clock.read())
@@ -288,7 +294,8 @@ async def ours_over_udp(keys, packet_bytes, frames, frame_bytes):
         warm = int(frames * WARM_UP_FRACTION)
         a.to_send = warm
         await wire.run(lambda: b.got[Lane.DIRECT] >= warm)
-        before, clock = packets_of(a, b), Stopwatch()
+        before = packets_of(a, b)
+        clock = Stopwatch()
         a.to_send = frames
         await wire.run(lambda: b.got[Lane.DIRECT] >= warm + frames)
         result = summarize(frames, frame_bytes, packets_of(a, b) - before, *clock.read())
@@ -373,7 +380,8 @@ async def plain_over_udp(keys, packet_bytes, frames, frame_bytes):
             task = asyncio.create_task(receive(await reading))
             warm = max(1, int(frames * WARM_UP_FRACTION))
             await send(writer, warm)
-            before, clock = packets, Stopwatch()
+            before = packets
+            clock = Stopwatch()
             await send(writer, frames)
             result = summarize(frames, frame_bytes, packets - before, *clock.read())
             task.cancel()
@@ -404,7 +412,9 @@ def soak(keys, seconds, packet_bytes=1_452, *, clock=time.monotonic):
     wire = MemoryWire(a, b)
     a.to_send = b.to_send = 1 << 60
     started_at = clock()
-    held, sizes, objects = [], [], []
+    held = []
+    sizes = []
+    objects = []
     rounds = 0
     while clock() - started_at < seconds:
         target = a.got_bytes + b.got_bytes + (1 << 20)
@@ -462,7 +472,8 @@ def compare(keys, packet_bytes, frames, frame_bytes, repeat):
             runs[name].append(asyncio.run(run(*arguments)))
         runs["ours_in_memory"].append(ours_in_memory(*arguments))
     result = {name: best(each) for name, each in runs.items()}
-    ours, plain = result["ours_over_udp"], result["plain_over_udp"]
+    ours = result["ours_over_udp"]
+    plain = result["plain_over_udp"]
     return {
         "packet_bytes": packet_bytes,
         "frame_bytes": frame_bytes,

@@ -41,7 +41,8 @@ def report(node):
     )
     stored = StoredBundle(0, bundle, 2, origin)
     driver = node._lifecycle.parts.driver
-    endpoint, tree = driver.endpoint.counters, driver.core.broadcasts.counters
+    endpoint = driver.endpoint.counters
+    tree = driver.core.broadcasts.counters
 
     def record_bundle():
         # Mirrors the counters in the endpoint, the driver's bundle path and its timer.

@@ -40,7 +40,8 @@ async def broadcast_on(case: Case, cluster: Cluster, topics: list[str]) -> Resul
 
 
 async def compare(options: argparse.Namespace) -> None:
-    system, output = SYSTEMS[options.system], report.Report(options)
+    system = SYSTEMS[options.system]
+    output = report.Report(options)
     system = attrs.evolve(system, options=system.options | {"policy": POLICY})
     async with start_broadcasting({options.system: system}, options.readers) as clusters:
         for case in map(CASES.get, options.cases):

@@ -47,10 +47,13 @@ class Load:
         return f"{workload}, {HANDLERS[self.handler]}"
 
     async def run(self, cluster: Cluster) -> Result:
-        members, askers = cluster.members, cluster.members[: self.askers]
+        members = cluster.members
+        askers = cluster.members[: self.askers]
         for each in members:
             await each.call("expect", count=self.count)
-        before, started_at, first = cluster.cpu_s(), time.monotonic(), 0
+        before = cluster.cpu_s()
+        started_at = time.monotonic()
+        first = 0
         for number, each in enumerate(askers):
             count = share(self.count, self.askers, number)
             at_once = share(self.at_once, self.askers, number)
@@ -59,7 +62,8 @@ class Load:
             first += count
         for each in askers:
             await each.receive()
-        took_s, spent_s = time.monotonic() - started_at, cluster.cpu_s() - before
+        took_s = time.monotonic() - started_at
+        spent_s = cluster.cpu_s() - before
         replied = [latency for each in askers for latency in await cluster.times(each) if latency]
         counted = [await each.call("arrived", within_s=0) for each in members]
         handled = sum(self.count - each["lost"] + each["twice"] for each in counted)
@@ -85,7 +89,8 @@ def share(total: int, parts: int, number: int) -> int:
 
 
 async def compare(loads: list[Load], options: argparse.Namespace) -> None:
-    systems, output = report.select(SYSTEMS, options), report.Report(options)
+    systems = report.select(SYSTEMS, options)
+    output = report.Report(options)
     for processes, group in itertools.groupby(loads, lambda load: load.processes):
         roles = {f"worker{number}": "worker" for number in range(processes)}
         async with start_all(systems, roles) as clusters:
@@ -117,7 +122,8 @@ def main() -> None:
     options = parser.parse_args()
     cases = [CASES[name] for name in options.cases]
     if options.processes or options.askers or options.at_once:
-        processes, at_once = options.processes or 7, options.at_once or 100
+        processes = options.processes or 7
+        at_once = options.at_once or 100
         askers = options.askers or min(processes, at_once)
         if processes < 2 or askers > min(processes, at_once):
             parser.error("--processes must be at least 2, and --askers at most it and --at-once")

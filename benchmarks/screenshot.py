@@ -63,7 +63,8 @@ def add_application(orders):
 async def repeat(per_s, function, *args, **kwargs):
     """Call `function` at random times, at a rate that slowly swings around `per_s`."""
     loop = asyncio.get_running_loop()
-    due_at, phase = loop.time(), random.uniform(0, math.tau)
+    due_at = loop.time()
+    phase = random.uniform(0, math.tau)
     while True:
         due_at += random.expovariate(per_s * (1 + 0.3 * math.sin(phase + due_at / 5)))
         await asyncio.sleep(due_at - loop.time())
@@ -73,12 +74,14 @@ async def repeat(per_s, function, *args, **kwargs):
 @contextlib.asynccontextmanager
 async def shop(directory):
     """Run the cluster and its traffic, and yield the URL of one node's live page."""
-    ca, nodes = DevCa.create(directory, trust_domain="shop.example"), {}
+    ca = DevCa.create(directory, trust_domain="shop.example")
+    nodes = {}
     for name in NAMES:
         cert = ca.issue(name)
         quic = QuicConfig(cert.cert_path, cert.key_path, directory / "ca.crt")
         nodes[name] = Node(quic, PlumtreeConfig.lan(), listen="127.0.0.1:0")
-    orders, request = nodes["orders"], nodes["storefront"].request
+    orders = nodes["orders"]
+    request = nodes["storefront"].request
     add_application(orders)
     async with running(*nodes.values()), asyncio.TaskGroup() as group:
         server = HttpServer(orders, "127.0.0.1:0")

@@ -54,7 +54,8 @@ def best_us(work, rounds):
     """Return the lowest mean time of `work` in any round, in microseconds."""
     best = float("inf")
     for _ in range(rounds):
-        count, started = 0, time.perf_counter()
+        count = 0
+        started = time.perf_counter()
         ends = started + ROUND_S
         while (now := time.perf_counter()) < ends:
             work()
@@ -72,12 +73,11 @@ def measure(key_type, rounds):
             at = ca.directory
             quic = QuicConfig(at / f"{name}.crt", at / f"{name}.key", at / "ca.crt")
             credentials[name] = quic.credentials
-    signer, origin = Signer(credentials["origin"]), member_key(credentials["origin"].node_id)
+    signer = Signer(credentials["origin"])
+    origin = member_key(credentials["origin"].node_id)
     public_key = credentials["origin"].key.public_key()
-    prefix, sign = (
-        signing_context(SignatureKind.BUNDLE, "bench", "default"),
-        signer.signing_function(SignatureKind.BUNDLE),
-    )
+    prefix = signing_context(SignatureKind.BUNDLE, "bench", "default")
+    sign = signer.signing_function(SignatureKind.BUNDLE)
     payload = bytes(range(PAYLOAD_BYTES))
     signature = sign(b"", payload)
 

@@ -55,12 +55,16 @@ RATES = (0.0, 10.0, 100.0, 500.0, 1_000.0)
 # Defaults, which the environment overrides.
 SETTINGS = {"PLUMTREE_PRESET": "lan", "PLUMTREE_ENGINE": "aioquic"}
 # Each publisher's first messages build its tree.
-WARM_MESSAGES, WARM_RATE = 5, 200.0
-SETTLE_S, POLL_INTERVAL_S = 10.0, 0.5
+WARM_MESSAGES = 5
+WARM_RATE = 200.0
+SETTLE_S = 10.0
+POLL_INTERVAL_S = 0.5
 # How often to check for complete delivery. A busy machine needs several attempts.
 MAX_POLLS = 20
 # A run ends after RUN_MESSAGES or RUN_S, but has at least two messages per publisher.
-RUN_MESSAGES, RUN_S, IDLE_S = 500, 10.0, 60.0
+RUN_MESSAGES = 500
+RUN_S = 10.0
+IDLE_S = 60.0
 # The number of turns into which a run is split.
 TURNS = 20
 COLUMNS = ("nodes", "messages a second", "CPU", "memory", "links", "received", "sent")
@@ -138,7 +142,8 @@ def median(runs: list[Usage]) -> Usage:
 
 def _work_s() -> float:
     """Return the current CPU time of a fixed reference workload."""
-    started_at, total = time.thread_time(), 0
+    started_at = time.thread_time()
+    total = 0
     for each in range(1_000):
         total += len(str(each))
     return time.thread_time() - started_at
@@ -153,16 +158,20 @@ class Meter:
     """
 
     def __init__(self, clock: Clock, best_s: float) -> None:
-        spent_s, busy_until = Counter[int](), Counter[int]()
-        self.spent_s, self.busy_until = spent_s, busy_until
+        spent_s = Counter[int]()
+        busy_until = Counter[int]()
+        self.spent_s = spent_s
+        self.busy_until = busy_until
         self._best_s = best_s
         self._speed = 1.0
-        run, spent = asyncio.Handle._run, time.thread_time
+        run = asyncio.Handle._run
+        spent = time.thread_time
 
         def _run(handle: asyncio.Handle) -> None:
             started_at = spent()
             run(handle)
-            node, took_s = handle._context.get(_NODE, -1), (spent() - started_at) * self._speed
+            node = handle._context.get(_NODE, -1)
+            took_s = (spent() - started_at) * self._speed
             spent_s[node] += took_s
             busy_until[node] = max(busy_until[node], clock.now) + took_s
 
@@ -214,7 +223,9 @@ def measure(load: Load, best_s: float, end_turn: Callable[[], None]) -> Usage:
         is_loopback = False
 
         def __init__(self, bound: object, on_datagrams: Callable[[list], None]) -> None:
-            loop, node, waiting = asyncio.get_running_loop(), _NODE.get(-1), []
+            loop = asyncio.get_running_loop()
+            node = _NODE.get(-1)
+            waiting = []
 
             def arrive(datagrams: list) -> None:
                 if not waiting:
@@ -243,8 +254,11 @@ class Cluster:
         from plumtree_quic.security.certs import DevCa
 
         self._config = pickle.loads(load.config)
-        self._load, self._clock, self._keys = load, clock, keys
-        self._authority, self._meter = DevCa.create(keys), meter
+        self._load = load
+        self._clock = clock
+        self._keys = keys
+        self._authority = DevCa.create(keys)
+        self._meter = meter
         self._nodes: list[Node] = []
         self._arrived = 0
 
@@ -254,7 +268,8 @@ class Cluster:
         first = self._make_node(self._load.nodes)
         await first.start()
         await first.shutdown()
-        load, baseline_bytes = self._load, resident_bytes()
+        load = self._load
+        baseline_bytes = resident_bytes()
         tasks = [asyncio.create_task(self._meter.calibrate())]
         for number in range(load.nodes):
             tasks.append(asyncio.create_task(self._run_node(number)))
@@ -305,8 +320,10 @@ class Cluster:
 
     async def _publish(self, count: int, rate: float) -> None:
         """Send `count` messages from each publisher, and wait for their delivery."""
-        load, clock = self._load, self._clock
-        self._arrived, started_at = 0, clock.now
+        load = self._load
+        clock = self._clock
+        self._arrived = 0
+        started_at = clock.now
 
         async def publish(number: int) -> None:
             _NODE.set(number)
@@ -339,7 +356,9 @@ class Cluster:
         from plumtree_quic.proto.broadcast.cache import MAX_CACHE_BYTES
         from plumtree_quic.proto.broadcast.plumtree import REPAIR_WINDOW_S
 
-        rate, config, stats = self._load.rate, self._config, self._nodes[0].stats()
+        rate = self._load.rate
+        config = self._config
+        stats = self._nodes[0].stats()
         if not rate:
             return 0.0
         most = max(config.message_cache_max_size, rate * REPAIR_WINDOW_S)
@@ -358,7 +377,9 @@ def simulate(load: Load) -> Usage:
     conditions = NetworkConditions(latency_s=(LATENCY_S, LATENCY_S))
     cluster = SimCluster(config=pickle.loads(load.config), conditions=conditions)
     hosts = cluster.start_converged(load.nodes)
-    received, sent, journal = Counter[str](), Counter[str](), cluster.network.on_frame
+    received = Counter[str]()
+    sent = Counter[str]()
+    journal = cluster.network.on_frame
 
     def on_frame(now: float, source: LinkEnd, target: LinkEnd, lane: object, body: bytes) -> None:
         sent[source.owner.id] += len(body) + FRAME_OVERHEAD_BYTES
@@ -401,7 +422,8 @@ def _run_row(load: Load, is_simulated: bool, best_s: float, parent: Connection) 
 
 def run_rows(loads: list[Load], is_simulated: bool, best_s: float) -> dict[Load, Usage]:
     """Start a process for each row. Once all have warmed up, let them run one at a time."""
-    context, pipes = multiprocessing.get_context("spawn"), {}
+    context = multiprocessing.get_context("spawn")
+    pipes = {}
     for load in loads:
         pipes[load], theirs = context.Pipe()
         arguments = (load, is_simulated, best_s, theirs)

@@ -25,7 +25,8 @@ from plumtree_quic.wire import build_bundle, parse_bundle
 
 ORIGIN = NodeId("spiffe://bench/node/a")
 KEY = member_key(ORIGIN)
-SMALL_BYTES, LARGE_BYTES = 256, 60 << 10
+SMALL_BYTES = 256
+LARGE_BYTES = 60 << 10
 MAX_WAITING_BYTES = 8 << 20
 PAGE_BYTES = 1 << 20
 
@@ -113,7 +114,9 @@ def read(path, payload_bytes):
     last = loop.store.head - 1
     rows = []
     for order in ("stream", "arrival"):
-        at, count, size = 1, 0, 0
+        at = 1
+        count = 0
+        size = 0
         started_at = time.perf_counter()
         while at <= last:
             if order == "stream":

@@ -47,7 +47,8 @@ MAX_AGE_S = 300.0
 REPLAYS = 2
 MAX_OLD = 10_000
 IDENTITY = NodeId("spiffe://bench/job")
-ME, PEER = NodeId("spiffe://bench/node/me"), NodeId("spiffe://bench/node/peer")
+ME = NodeId("spiffe://bench/node/me")
+PEER = NodeId("spiffe://bench/node/peer")
 # Probe rarely, so that most of the run time goes to the instances.
 CONFIG = PlumtreeConfig.lan(
     probe_interval=30.0, probe_timeout=10.0, suspicion_timeout=60.0, maintenance_interval=60.0
@@ -125,7 +126,11 @@ class World:
         self._alive: dict[NodeId, None] = {PEER: None}
         self._old: list[tuple[NodeId, Bundle]] = []
         self._seen: set[tuple[MemberKey, int, int]] = set()
-        self.delivered = self.refused = self.twice = self.origins_most = self.members_most = 0
+        self.delivered = 0
+        self.refused = 0
+        self.twice = 0
+        self.origins_most = 0
+        self.members_most = 0
         self.core = Core(
             _record(ME, 1, START_MS),
             CONFIG,
@@ -177,7 +182,8 @@ class World:
 
     def start_job(self) -> None:
         """Start one more instance, and broadcast its messages."""
-        rng, number = self._rng, self._rng.randrange(ADDRESSES)
+        rng = self._rng
+        number = self._rng.randrange(ADDRESSES)
         node_id = IDENTITY.with_instance(
             instance_from_address(f"10.0.{number >> 8}.{number & 255}:7946")
         )

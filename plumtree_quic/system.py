@@ -35,7 +35,9 @@ _UCRED = struct.Struct("iII")  # pid, uid, gid: unix(7)
 _SO_PEERGROUPS = 59  # asm-generic/socket.h
 _MAX_GROUPS_BYTES = 1_024  # the largest buffer that Python's getsockopt supports
 _DEFAULT_OVERFLOW_ID = 65_534  # user_namespaces(7)
-_SOL_LOCAL, _LOCAL_PEERCRED, _LOCAL_PEERPID = 0, 1, 2  # bsd/sys/un.h
+_SOL_LOCAL = 0  # bsd/sys/un.h
+_LOCAL_PEERCRED = 1  # bsd/sys/un.h
+_LOCAL_PEERPID = 2  # bsd/sys/un.h
 _XUCRED = struct.Struct("IIh16I")  # version, uid, number of groups, groups: bsd/sys/ucred.h
 _INT = struct.Struct("i")
 
@@ -144,8 +146,10 @@ def overflow_id(kind: str) -> int:
 Ancillary = tuple[int, int, bytes]
 """A sendmsg or recvmsg control message: level, type and data."""
 
-UDP_SEGMENT, UDP_GRO = 103, 104  # linux/udp.h
-_IP_MTU, _IPV6_MTU = 14, 24  # linux/in.h, linux/in6.h
+UDP_SEGMENT = 103  # linux/udp.h
+UDP_GRO = 104  # linux/udp.h
+_IP_MTU = 14  # linux/in.h
+_IPV6_MTU = 24  # linux/in6.h
 _MAX_MACOS_DATAGRAM_BYTES = 9_216  # the default of net.inet.udp.maxdgram
 _IPV4_MAPPED = bytes(10) + b"\xff\xff"
 
@@ -153,12 +157,14 @@ if _IS_MACOS:  # bsd/netinet/in.h, bsd/netinet6/in6.h
     _IP_PKTINFO = 26
     _IPV6_RECVPKTINFO = 61
     _IPV6_PKTINFO = 46
-    _IP_DONT_FRAGMENT, _IPV6_DONT_FRAGMENT = (28, 1), (62, 1)  # IP_DONTFRAG, IPV6_DONTFRAG
+    _IP_DONT_FRAGMENT = (28, 1)  # IP_DONTFRAG
+    _IPV6_DONT_FRAGMENT = (62, 1)  # IPV6_DONTFRAG
 else:  # linux/in.h, linux/in6.h
     _IP_PKTINFO = 8
     _IPV6_RECVPKTINFO = 49
     _IPV6_PKTINFO = 50
-    _IP_DONT_FRAGMENT, _IPV6_DONT_FRAGMENT = (10, 3), (23, 3)  # MTU_DISCOVER = PMTUDISC_PROBE
+    _IP_DONT_FRAGMENT = (10, 3)  # IP_MTU_DISCOVER = IP_PMTUDISC_PROBE
+    _IPV6_DONT_FRAGMENT = (23, 3)  # IPV6_MTU_DISCOVER = IPV6_PMTUDISC_PROBE
 
 
 def _try_setsockopt(sock: socket.socket, level: int, option: int, value: int) -> None:

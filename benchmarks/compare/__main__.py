@@ -78,7 +78,8 @@ def plot(cases: dict[str, dict[str, dict]], systems: dict[str, System], path: st
 
 
 async def compare(options: argparse.Namespace) -> None:
-    systems, output = report.select(SYSTEMS, options), report.Report(options)
+    systems = report.select(SYSTEMS, options)
+    output = report.Report(options)
     async with start_broadcasting(systems, options.readers) as clusters:
         for case in map(CASES.get, options.cases):
             # At a fixed rate, messages are due one at a time, so there is nothing to batch.

@@ -14,7 +14,8 @@ DAY = datetime.timedelta(days=1)
 
 def issue(directory: Path, names: list[str]) -> None:
     """Write ca.crt, and NAME.crt and NAME.key for each name. They are valid for 127.0.0.1."""
-    ca_key, ca_name = ec.generate_private_key(ec.SECP256R1()), _name("compared CA")
+    ca_key = ec.generate_private_key(ec.SECP256R1())
+    ca_name = _name("compared CA")
     constraints = x509.BasicConstraints(ca=True, path_length=0)
     ca = _builder(ca_name, ca_name, ca_key).add_extension(constraints, critical=True)
     ca = ca.add_extension(_usage(key_cert_sign=True, crl_sign=True), critical=True)

@@ -49,7 +49,9 @@ async def publish(
     send: Callable[[bytes], Awaitable[object]], count: int, size: int, rate: float | None
 ) -> array.array:
     """Publish at `rate` per second, or at full speed if None. Return the send times."""
-    padding, sent, started_at = bytes(size - NUMBER_BYTES), array.array("d"), time.monotonic()
+    padding = bytes(size - NUMBER_BYTES)
+    sent = array.array("d")
+    started_at = time.monotonic()
     for number in range(count):
         if rate is not None:
             delay_s = started_at + number / rate - time.monotonic()
@@ -86,7 +88,8 @@ async def publish_batches(
     send_many: Callable[[list[bytes]], Awaitable[object]], count: int, size: int
 ) -> array.array:
     """Publish at full speed, BATCH_SIZE messages per call. Return the send times."""
-    padding, sent = bytes(size - NUMBER_BYTES), array.array("d")
+    padding = bytes(size - NUMBER_BYTES)
+    sent = array.array("d")
     for first in range(0, count, BATCH_SIZE):
         numbers = range(first, min(first + BATCH_SIZE, count))
         sent.extend([time.monotonic()] * len(numbers))
@@ -106,7 +109,8 @@ async def send_requests(
 
     Returns the latency of each request, or 0 if it did not get the correct reply.
     """
-    padding, latencies = bytes(size - NUMBER_BYTES), array.array("d", bytes(8 * count))
+    padding = bytes(size - NUMBER_BYTES)
+    latencies = array.array("d", bytes(8 * count))
     numbers = iter(range(count))
 
     async def request_loop() -> None:
@@ -130,7 +134,8 @@ def reply(**fields: object) -> None:
 
 
 async def commands() -> AsyncIterator[dict[str, Any]]:
-    loop, lines = asyncio.get_running_loop(), asyncio.StreamReader()
+    loop = asyncio.get_running_loop()
+    lines = asyncio.StreamReader()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
     while line := await lines.readline():
         yield json.loads(line)

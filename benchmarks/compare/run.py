@@ -233,7 +233,8 @@ async def take_turns(
     for results in turns.values():
         # Losses and duplicates count even during the warm-up.
         warm_up, first = results[:2]
-        lost, twice = warm_up.lost + first.lost, warm_up.twice + first.twice
+        lost = warm_up.lost + first.lost
+        twice = warm_up.twice + first.twice
         results[:2] = [attrs.evolve(first, lost=lost, twice=twice)]
     return turns
 

@@ -49,7 +49,9 @@ async def server(module: str, directory: Path) -> AsyncIterator[tuple[list[int],
     executable = shutil.which(name, path=os.pathsep.join([*os.get_exec_path(), "/usr/sbin"]))
     if executable is None:
         raise SystemExit(f"error: {name} not found (Debian: apt install {name})")
-    port, config, log = _free_port(), directory / "server.conf", directory / "server.log"
+    port = _free_port()
+    config = directory / "server.conf"
+    log = directory / "server.log"
     config.write_text(CONFIGS[module].format(port=port))
     arguments = ("--config", config) if name == "nats-server" else (config,)
     with log.open("w") as output:

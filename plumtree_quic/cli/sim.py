@@ -259,7 +259,9 @@ def seeds(
         range(seed, seed + count) if minutes is None else _seeds_until_time_is_up(minutes, seed)
     )
     is_single_seed = minutes is None and count == 1
-    seeds_run = failures = deliveries = 0
+    seeds_run = 0
+    failures = 0
+    deliveries = 0
     for outcome in _run_all(run_chaos if chaos else randomized.run_randomized, seed_range, jobs):
         seeds_run += 1
         deliveries += outcome.report.delivered

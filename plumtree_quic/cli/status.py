@@ -139,19 +139,23 @@ def _member_table(members: list[dict[str, Any]]) -> Table:
     table = _table(*columns, "started", "seed", *(["policy"] if has_policy else []), *extra_columns)
     for member in members:
         node_id = _id_of(member)
-        _add_row(
-            table,
-            shorten(node_id.identity),
-            *([node_id.instance] if has_instances else []),
+        cells = [shorten(node_id.identity)]
+        if has_instances:
+            cells.append(node_id.instance)
+        cells += [
             member["state"],
             member["zone"],
             ", ".join(member["addresses"]),
             f"{datetime.datetime.fromtimestamp(member['epoch'] / 1000):%Y-%m-%d %H:%M:%S}",
             "seed" if member["seed"] else "",
-            *([member["policy_digest"][:8] or "-"] if has_policy else []),
-            *([", ".join(_handlers_of(member))] if has_handlers else []),
-            *([_format_metadata(member["data"])] if has_metadata else []),
-        )
+        ]
+        if has_policy:
+            cells.append(member["policy_digest"][:8] or "-")
+        if has_handlers:
+            cells.append(", ".join(_handlers_of(member)))
+        if has_metadata:
+            cells.append(_format_metadata(member["data"]))
+        _add_row(table, *cells)
     return table
 
 

@@ -127,7 +127,8 @@ def broadcast_many(
 
 def _split_batches(payloads: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
     """Split the payloads of `broadcast_many` into batches, one per call."""
-    start = size = 0
+    start = 0
+    size = 0
     for index, payload in enumerate(payloads):
         size += len(payload)
         if index > start and (size > MAX_BATCH_BYTES or index - start == _MAX_BATCH_MESSAGES):

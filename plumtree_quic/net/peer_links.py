@@ -165,7 +165,8 @@ class PeerLinks:
         group.draining.append(old_link)
         link.inherit_waiters(old_link)
         self._counters.replaced += 1
-        self._dirty[old_link] = self._dirty[link] = None
+        self._dirty[old_link] = None
+        self._dirty[link] = None
         assert link.hello is not None
         self._emit(LinkReplaced(link, link.peer, link.hello))
         self._emit_held_events(link)

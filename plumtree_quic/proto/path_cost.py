@@ -17,7 +17,8 @@ class LossMeter:
 
     def __init__(self) -> None:
         self.loss_rate = 0.0
-        self._sent = self._lost = 0
+        self._sent = 0
+        self._lost = 0
 
     def update(self, sent: int, lost: int) -> float:
         """Update and return `loss_rate`, given the path's cumulative packet counts."""

@@ -238,7 +238,8 @@ class QuicConfig:
             CredentialsError, ConfigError: As for the constructor.
         """
         config = cls.__new__(cls)
-        config._paths = config._key_password = None
+        config._paths = None
+        config._key_password = None
         pems = _pem_bytes("cert", cert), _pem_bytes("key", key), _pem_bytes("ca", ca)
         config._load(
             _FileContents(*pems), ("cert", "key", "ca"), key_password, trust_domain, cluster

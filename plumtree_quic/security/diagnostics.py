@@ -270,7 +270,7 @@ def _explain_constraints(
         subtrees = [f"permitted;{_format_general_name(name)}" for name in permitted or ()]
         subtrees += [f"excluded;{_format_general_name(name)}" for name in excluded or ()]
         rules.append(f"{_format_name(ca.subject)} has {', '.join(subtrees)}")
-    (uri, *_) = uris_of(leaf) or ["spiffe://TRUST-DOMAIN/"]
+    uri, *_ = uris_of(leaf) or ["spiffe://TRUST-DOMAIN/"]
     domain = uri.removeprefix("spiffe://").partition("/")[0]
     return (
         f"names {name_list}, which the name constraints of its CA forbid ({' and '.join(rules)}); "

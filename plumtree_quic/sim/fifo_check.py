@@ -99,7 +99,7 @@ class FifoChecker:
                 last = item.last
                 subscriber.gaps.append(item)
             else:
-                (origin, epoch, first) = item
+                origin, epoch, first = item
                 last = item[2]
                 subscriber.released += 1
             if (epoch, first) <= subscriber.positions.get(origin, (0, 0)):

@@ -279,8 +279,8 @@ class World:
         )
         if source is None or target is None:
             return 0.0, 0.0
-        (source_name, faults) = source
-        (target_name, target_faults) = target
+        source_name, faults = source
+        target_name, target_faults = target
         return faults.path(source_name, target_name) if faults is target_faults else (0.0, 0.0)
 
     # --- processes ------------------------------------------------------------------------------

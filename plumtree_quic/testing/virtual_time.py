@@ -31,23 +31,15 @@ MAX_BUSY_ITERATIONS = 1_000_000
 CLEANUP_TIMEOUT_S = 60.0
 # An idle LAN.
 LAN_CONDITIONS = NetworkConditions(latency_s=(0.0002, 0.0008), jitter_s=0.0001)
-# Event loop methods that do real I/O, which cannot work in virtual time.
-_UNSUPPORTED_METHODS = (
-    "add_reader",
-    "connect_read_pipe",
-    "connect_write_pipe",
-    "create_connection",
-    "create_datagram_endpoint",
-    "create_server",
-    "create_unix_connection",
-    "create_unix_server",
-    "sock_accept",
-    "sock_connect",
-    "sock_recv",
-    "sock_recvfrom",
-    "subprocess_exec",
-    "subprocess_shell",
-)
+
+
+def _unsupported(name: str) -> Any:
+    def reject(*_: object, **__: object) -> NoReturn:
+        raise LocalProtocolError(
+            f"{name}: sockets and subprocesses cannot run in virtual time; use asyncio.run instead"
+        )
+
+    return reject
 
 
 class _Selector(selectors.DefaultSelector):
@@ -86,6 +78,22 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     world: World
     main_task: asyncio.Task[Any] | None = None
 
+    # These methods do real I/O, which cannot work in virtual time.
+    add_reader = _unsupported("add_reader")
+    connect_read_pipe = _unsupported("connect_read_pipe")
+    connect_write_pipe = _unsupported("connect_write_pipe")
+    create_connection = _unsupported("create_connection")
+    create_datagram_endpoint = _unsupported("create_datagram_endpoint")
+    create_server = _unsupported("create_server")
+    create_unix_connection = _unsupported("create_unix_connection")
+    create_unix_server = _unsupported("create_unix_server")
+    sock_accept = _unsupported("sock_accept")
+    sock_connect = _unsupported("sock_connect")
+    sock_recv = _unsupported("sock_recv")
+    sock_recvfrom = _unsupported("sock_recvfrom")
+    subprocess_exec = _unsupported("subprocess_exec")
+    subprocess_shell = _unsupported("subprocess_shell")
+
     def __init__(self, timeout_s: float) -> None:
         self.now = 1_000.0
         self.abort_reason = ""
@@ -99,8 +107,6 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         selector = _Selector()
         selector.loop = self
         super().__init__(selector)
-        for name in _UNSUPPORTED_METHODS:
-            setattr(self, name, partial(_reject_io, name))
 
     def time(self) -> float:
         """Return the virtual time."""
@@ -190,12 +196,6 @@ def _job_label(func: Callable[..., object], args: Sequence[object]) -> str:
         if label := getattr(argument, "label", ""):  # a node's subscriber
             return str(label)
     return name_of(func)
-
-
-def _reject_io(name: str, *_: object, **__: object) -> NoReturn:
-    raise LocalProtocolError(
-        f"{name}: sockets and subprocesses cannot run in virtual time; use asyncio.run instead"
-    )
 
 
 def run_in_virtual_time(

@@ -78,7 +78,7 @@ class SealedBody:
         for topic, section in sections.items():
             ranges = [each for each in headers if topic in keys and messages[each[0]][0] == topic]
             packed_ranges = pack_header_ranges(ranges)
-            (body, _) = pack_body(section)
+            body, _ = pack_body(section)
             self._plaintexts.append(varint(len(packed_ranges)) + packed_ranges + body)
             self.size += len(body)
 

@@ -6,7 +6,8 @@ import ssl
 
 import nats
 
-SUBJECT, GROUP = "compared", "workers"
+SUBJECT = "compared"
+GROUP = "workers"
 REPLY_S = 60.0
 # Limit for a subscription's buffer, so that unread messages are queued instead of dropped.
 UNLIMITED = 1 << 40

@@ -22,7 +22,9 @@ class Member:
         own = load_certificate(keys / f"{options['name']}.key_secret")
         self._socket.curve_publickey, self._socket.curve_secretkey = own
         self._socket.sndhwm = self._socket.rcvhwm = QUEUE_MESSAGES
-        self._keys, self._on_message, self._address = keys, on_message, options.get("address")
+        self._keys = keys
+        self._on_message = on_message
+        self._address = options.get("address")
 
     async def start(self):
         if self._is_publisher:

@@ -107,7 +107,8 @@ class _CallGroup:
     """In-flight totals and queued calls for one combination of kind, size class and target."""
 
     def __init__(self) -> None:
-        self.calls = self.bytes = 0
+        self.calls = 0
+        self.bytes = 0
         self.waiting: deque[ClientCall] = deque()
 
 
@@ -146,7 +147,9 @@ class Session:
         self._on_output = on_output
         self._on_change = on_change
         self._parser = FrameParser(_MAX_BODY_BYTES)
-        self._last_number = self._bytes_sent = self._max_payload_bytes = 0
+        self._last_number = 0
+        self._bytes_sent = 0
+        self._max_payload_bytes = 0
         self.max_update_bytes = 0  # stays 0 if the node has no `map_update`
         self._limits: dict[str, tuple[float, float]] = {}
         self._groups: defaultdict[tuple[str, bool, str], _CallGroup] = defaultdict(_CallGroup)

@@ -47,7 +47,8 @@ class SubscriberThread:
         self._keyed: KeyedQueue[Message | None] = KeyedQueue()
         self._keys_in_use: dict[Worker, Hashable] = {}
         self._idle: dict[Worker, _thread.LockType] = {}
-        self._is_reading = self._has_gap = False
+        self._is_reading = False
+        self._has_gap = False
         self._failures = Failures()
         label = subscriber.label
         self._retrier = Retrier(
@@ -65,7 +66,7 @@ class SubscriberThread:
         If no thread can be created, raise RuntimeError if `can_raise`. Otherwise, retry later.
         """
         connection = self._connection
-        (first, *others) = self._contexts
+        first, *others = self._contexts
         if connection.subscriber_workers.setdefault(self._subscriber, first) is not first:
             self._stop()
             return

@@ -85,7 +85,10 @@ class Announcer:
         # The links to flush at `_urgent_at`, and the number of urgent entries for them.
         self._urgent_batch_links = 0
         self._urgent_entry_count = 0
-        self._urgent_at = self._turn_at = self._late_at = self.deadline = inf
+        self._urgent_at = inf
+        self._turn_at = inf
+        self._late_at = inf
+        self.deadline = inf
         self._added_at = 0.0
 
     def set_overlay(self, rotating_links: int, *, is_mesh: bool) -> None:

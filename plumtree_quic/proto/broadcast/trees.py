@@ -173,7 +173,8 @@ class Trees:
             return
         self.clear_eager(origin, effects)
         origin.started = False
-        origin.parent = origin.challenger = None
+        origin.parent = None
+        origin.challenger = None
         origin.child_limit_links = 0
         origin.fast_ihaves_left = CONVERGENCE_BUNDLES
         origin.announced_hops = inf

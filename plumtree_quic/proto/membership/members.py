@@ -303,7 +303,8 @@ class MemberTable:
             self.remove(excess)
 
     def _invalidate_hash(self, key: MemberKey) -> None:
-        self._hashes[key[0]] = self._concatenated_hashes = None
+        self._hashes[key[0]] = None
+        self._concatenated_hashes = None
 
     # --- hashes and entries for push-pull (anti-entropy) ------------------------------------------
 

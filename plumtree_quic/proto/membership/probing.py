@@ -74,7 +74,9 @@ class ProbeState:
     def start_timeout(self, now: float) -> None:
         """Start or restart the probe timeout."""
         self.waiting_since = now
-        self.has_probed_others = self.is_isolated = self.has_failed = False
+        self.has_probed_others = False
+        self.is_isolated = False
+        self.has_failed = False
 
 
 class Prober:
@@ -102,7 +104,8 @@ class Prober:
         self.links: dict[NodeId, ProbeState] = {}
         # Members whose expected link is missing, and when each becomes unresponsive.
         self._reconnect_deadlines: dict[MemberKey, float] = {}
-        self.grace_until = self.unanswered_at = float("-inf")
+        self.grace_until = float("-inf")
+        self.unanswered_at = float("-inf")
         self._redialed_all_at = float("-inf")
 
     # --- links ----------------------------------------------------------------------------------

@@ -103,7 +103,8 @@ class _Ring:
 
     def clear_slots(self) -> None:
         """Leave the slots empty until any change to this ring triggers another walk."""
-        self.successors = self.predecessors = ()
+        self.successors = ()
+        self.predecessors = ()
         self.visited = {}
         self.is_full_circle = True
 
@@ -336,7 +337,8 @@ class Rings:
             members = ring.members_of(zone)
             i = bisect_left(members, (position, node_id))
             if members:
-                adjacent[members[i - 1][1]] = adjacent[members[(i + 1) % len(members)][1]] = None
+                adjacent[members[i - 1][1]] = None
+                adjacent[members[(i + 1) % len(members)][1]] = None
         return list(adjacent)
 
     def would_be_neighbor(self, node_id: NodeId) -> bool:

@@ -14,7 +14,9 @@ from plumtree_quic.sim.graph import Graph
 from plumtree_quic.sim.host import Host
 from plumtree_quic.sim.scenarios.catalog import ScenarioResult
 
-_LINK_COLOR, _TREE_COLOR, _ROOT_COLOR = "#c8ccd4", "#1f6feb", "#d1242f"
+_LINK_COLOR = "#c8ccd4"
+_TREE_COLOR = "#1f6feb"
+_ROOT_COLOR = "#d1242f"
 # Beyond this many links, individual lines are no longer visible.
 _MAX_LINKS_DRAWN = 20_000
 

@@ -74,7 +74,8 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         # Measurements of the current round.
         self._round_start = 0.0
         self._peak_in_flight = 0
-        self._acked_bytes = self._lost_bytes = 0
+        self._acked_bytes = 0
+        self._lost_bytes = 0
         self._round_min_rtt_s = inf
         self._rtt_samples = 0
         # The start of the current MIN_RTT_WINDOW_S period, and the (current, previous) minimum RTT.
@@ -174,7 +175,8 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         current_min_s, previous_min_s = self._min_rtts_s
         if now - self._rtt_window_start > MIN_RTT_WINDOW_S:
             self._rtt_window_start = now
-            current_min_s, previous_min_s = inf, current_min_s
+            previous_min_s = current_min_s
+            current_min_s = inf
         if rtt_s < current_min_s:
             self._min_rtts_s = (rtt_s, previous_min_s)
         self._is_long_path = min(self._min_rtts_s) >= LONG_PATH_RTT_S
@@ -290,7 +292,8 @@ class LossTolerantCongestionControl(RenoCongestionControl):
             loss = self._lost_bytes / total_bytes
             weight = min(0.25, total_bytes / (BASELINE_LOSS_PACKETS * self._max_datagram_size))
             self._baseline_loss += weight * (min(loss, MAX_BASELINE_LOSS) - self._baseline_loss)
-        self._acked_bytes = self._lost_bytes = 0
+        self._acked_bytes = 0
+        self._lost_bytes = 0
 
 
 register_congestion_control(NAME, LossTolerantCongestionControl)

@@ -95,7 +95,8 @@ class GuardedConnection(quic.QuicConnection):
         super().__init__(configuration=configuration, **kwargs)
         self.connection_ids: tuple[bytes, ...] = (self.host_cid,)
         disable_logging(self)
-        self._local_max_streams_bidi.value = self._local_max_streams_bidi.sent = 0
+        self._local_max_streams_bidi.value = 0
+        self._local_max_streams_bidi.sent = 0
         self._local_max_streams_uni.value = self._local_max_streams_uni.sent = settings.max_streams
 
     def _initialize(self, peer_cid: bytes) -> None:

@@ -112,7 +112,8 @@ class _Flight:
             self._free_bytes -= 1
             self._has_ping = True
         space.ack_at = None
-        connection.received_since_ack = connection.received_bytes_since_ack = 0
+        connection.received_since_ack = 0
+        connection.received_bytes_since_ack = 0
 
     def add_streams(self, streams: list[Any]) -> None:
         """Packetize the pending data of several streams, which take turns."""

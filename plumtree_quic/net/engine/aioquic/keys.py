@@ -224,4 +224,5 @@ class PacketKeys(CryptoPair):
         if self._previous_expires_at is None:
             self._previous_expires_at = now + KEY_RETENTION_PTOS * pto_s()
         elif now >= self._previous_expires_at:
-            self._previous = self._previous_expires_at = None
+            self._previous = None
+            self._previous_expires_at = None

@@ -204,7 +204,8 @@ class Recovery(QuicPacketRecovery):
         assert self._controller is not None
         sent_packets = space.sent_packets
         space.largest_sent_packet = packets[-1].packet_number
-        ack_eliciting_count = ack_eliciting_bytes = 0
+        ack_eliciting_count = 0
+        ack_eliciting_bytes = 0
         for packet in packets:
             sent_packets[packet.packet_number] = packet
             if packet.is_ack_eliciting:

@@ -327,7 +327,9 @@ class TlsSummary:
         failure = context.failure
         if failure is not None:
             # The traceback would keep the connection alive.
-            failure.__traceback__ = failure.__context__ = failure.__cause__ = None
+            failure.__traceback__ = None
+            failure.__context__ = None
+            failure.__cause__ = None
         return cls(
             context.peer_id,
             context.peer_leaf,
