@@ -189,7 +189,7 @@ class Forwarder:
             return False
         driver = lifecycle_of(self._node).state.started_driver
         # Sequence numbers restart in each epoch (process lifetime), so the epoch must match too.
-        return driver is not None and driver.signer.epoch == message.epoch
+        return driver is not None and driver.epoch == message.epoch
 
 
 def parse_window(window: object) -> int | None:

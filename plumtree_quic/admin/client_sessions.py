@@ -625,7 +625,7 @@ class _ClientSession:
         )
         driver = lifecycle.state.driver()
         for topic, first_seq, last_seq in self._recent_broadcasts:
-            if not driver.publisher.is_durable(last_seq):
+            if not lifecycle.broadcaster.publisher.is_durable(last_seq):
                 forwarder.on_published(topic, first_seq, last_seq)
         if isinstance(dead_letter := fields.get("dead_letter"), str):
             try:

@@ -35,8 +35,6 @@ class Counters:
     bundles_malformed: int = 0
     bundles_not_allowed: int = 0  # denied by the policy
     bundles_plaintext: int = 0  # rejected because they had a private topic in plaintext
-    sealed_unreadable: int = 0  # private messages whose key was missing
-    sealed_refused: int = 0  # private messages that the delegate rejected
     topic_keys_created: int = 0
     topic_keys_fetched: int = 0
     topic_keys_granted: int = 0

@@ -19,12 +19,3 @@ class Members(Protocol):
 
     def members(self) -> list[tuple[Record, MemberState]]:
         """Return the members and states that were reported to the application, sorted by ID."""
-
-    def alive_count(self) -> int:
-        """Return the number of live members, including this node."""
-
-    def state_of(self, key: MemberKey) -> MemberState | None:
-        """Return the member's state, or None if it is unknown."""
-
-    def record_of(self, key: MemberKey) -> Record | None:
-        """Return the member's latest record, or None if it is unknown."""

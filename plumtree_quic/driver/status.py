@@ -9,6 +9,7 @@ from plumtree_quic.driver.link_stats import mean_delay_s
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.signed import MemberState
+from plumtree_quic.net.engine.selection import EngineChoice
 from plumtree_quic.observe.health import DriverSnapshot
 from plumtree_quic.proto.broadcast.trees import TreeSnapshot
 
@@ -40,6 +41,11 @@ class DriverStatus:
 
     _driver: "Driver"
 
+    @property
+    def engine(self) -> EngineChoice:
+        """The packet engine."""
+        return self._driver.engine
+
     # --- links and members ------------------------------------------------------------------------
 
     def links(self) -> list[LinkSnapshot]:
@@ -67,6 +73,10 @@ class DriverStatus:
                 )
             snapshots.append(snapshot)
         return snapshots
+
+    def alive_count(self) -> int:
+        """Return the number of live members, including this node."""
+        return self._driver.core.table.alive_count()
 
     def live_link_count(self) -> int:
         """Return the number of links to live members. Others stay open until they time out."""

@@ -1,6 +1,6 @@
-"""Tells ordered subscriptions and groups which messages a node has, and which may still arrive."""
+"""Tells subscriptions and groups which messages a node has, and which may still arrive."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Collection, Sequence
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -9,6 +9,7 @@ import attrs
 from plumtree_quic import wire
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.signed import Range
 from plumtree_quic.store.contract import StoredBundle, StreamKey
 
 if TYPE_CHECKING:
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
 
 @attrs.define(eq=False, repr=False)
 class Streams:
-    """A read-only view of the streams that a started driver has received."""
+    """The streams that a started driver has received."""
 
     _driver: "Driver"
 
@@ -30,13 +31,24 @@ class Streams:
         known = self._driver.core.broadcasts.streams.origins.get(origin)
         return () if known is None else known.epochs.keys()
 
-    def oldest_epochs(self) -> list[StreamKey]:
-        """Return each origin with its oldest known epoch."""
-        return self._driver.core.broadcasts.streams.oldest_epochs()
+    def start_positions(self, *, from_store: bool) -> list[tuple[MemberKey, int, int | None]]:
+        """Return the origin, epoch and sequence number at which a new ordered reader starts."""
+        streams = self._driver.core.broadcasts.streams
+        if from_store:
+            # The store may hold a new epoch's bundle before the old epoch's last bundle.
+            return [(origin, epoch, None) for origin, epoch in streams.oldest_epochs()]
+        return [
+            (origin, epoch, next_seq)
+            for origin, epoch, next_seq in streams.frontiers()
+            # A member with a lower epoch has abandoned this one, which came from a wrong clock.
+            if (member := self._driver.members.get(origin)) is None or member.epoch >= epoch
+        ]
 
-    def frontiers(self) -> list[tuple[MemberKey, int, int]]:
-        """Return (origin, newest epoch, next sequence number) for the origins without gaps."""
-        return self._driver.core.broadcasts.streams.frontiers()
+    def seen_through(self, origin: MemberKey, epoch: int, seq: int) -> int:
+        """Return the last of the consecutive seen and delivered messages from `seq`, or seq - 1."""
+        if self._driver.persistence.is_uncommitted((origin, epoch)):
+            return seq - 1
+        return self._driver.core.broadcasts.streams.seen_through(origin, epoch, seq)
 
     def last_seen(self) -> dict[StreamKey, int]:
         """Return the highest sequence number seen in each known stream, or 0 if there is none."""
@@ -75,6 +87,31 @@ class Streams:
     def expects_earlier(self, origin: MemberKey, since: int, epoch: int, now: float) -> bool:
         """Return whether a peer may offer messages of the epochs from `since` up to `epoch`."""
         return self._driver.core.expects_earlier(origin, since, epoch, now)
+
+    def fetch_history(self) -> None:
+        """Fetch messages that were published before this node joined."""
+        driver = self._driver
+        now = driver.loop.time()
+        driver.perform(driver.core.broadcasts.baseline.request_history(now), now)
+        driver.schedule_turn()
+
+    def count_open_gaps(self, now: float) -> None:
+        """Count the messages that are still missing as lost, because the node is closing."""
+        self._driver.core.broadcasts.count_open_gaps(now)
+
+    # --- writes to the store ----------------------------------------------------------------------
+
+    def is_uncommitted(self, stream: StreamKey, seqs: Range | None = None) -> bool:
+        """See `Persistence.is_uncommitted`."""
+        return self._driver.persistence.is_uncommitted(stream, seqs)
+
+    def when_durable(self, ticket: int) -> Awaitable[None]:
+        """Return an awaitable that completes once the write identified by `ticket` is durable."""
+        return self._driver.persistence.when_durable(ticket)
+
+    def close(self) -> None:
+        """Fail the calls that still wait for the store, once it has closed."""
+        self._driver.persistence.fail_waiters()
 
     # --- messages that the node retains -----------------------------------------------------------
 

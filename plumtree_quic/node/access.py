@@ -8,6 +8,7 @@ import attrs
 
 from plumtree_quic.config.patterns import Topic
 from plumtree_quic.driver.driver import Driver
+from plumtree_quic.driver.private.key_client import KeyClient
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.node.pubsub.subscription import AnySubscription
 from plumtree_quic.observe.access import AccessProblem, RecurringProblems
@@ -25,6 +26,7 @@ class AccessMonitor:
     """Collects a node's access problems. Other threads may read only the public attributes."""
 
     _driver: Driver
+    _key_client: KeyClient
     _subscriptions: Iterable[AnySubscription]
     problems: tuple[AccessProblem, ...] = ()
     recent_rejections: tuple[str, ...] = ()
@@ -43,15 +45,14 @@ class AccessMonitor:
     def on_sealed(self, stored: StoredBundle) -> None:
         """Check whether the node can decrypt the topics of a bundle that it may read."""
         bundle = stored.bundle
-        driver = self._driver
         for topic, key_id in zip(bundle.topics, bundle.topic_key_ids, strict=True):
             if not key_id or not self._may_read(topic):
                 continue
-            if driver.keyring.get((bundle.origin, key_id)) is None:
+            if self._key_client.get((bundle.origin, key_id)) is None:
                 # Every new key is missing at first, and history may predate this node's `read`.
-                if stored.history or driver.key_client.is_waiting(bundle):
+                if stored.history or self._key_client.is_waiting(bundle):
                     continue
-                is_listed = driver.admission.policy.is_private_topic(topic)
+                is_listed = self._driver.policy.is_private_topic(topic)
                 self.on_rejected("key" if is_listed else "unlisted", topic, stored.origin)
             elif topic not in self._recent_topics:
                 self._recent_topics[topic] = None
@@ -66,8 +67,8 @@ class AccessMonitor:
 
     def on_policy_changed(self, old: Policy) -> None:
         """Find the topics that the subscriptions have lost. Call this before they are failed."""
-        new = self._driver.admission.policy
-        local_id = self._driver.keys.node_id
+        new = self._driver.policy
+        local_id = self._driver.node_id
 
         def is_lost(topic: str) -> bool:
             return old.may_read(local_id, topic) and not self._may_read(topic)
@@ -95,9 +96,9 @@ class AccessMonitor:
         """Refresh `problems`. Call once a second."""
         lost = {topic for each, topics in self._lost.items() if each.is_open for topic in topics}
         denied = self._denied_reads.poll(now, lambda problem: self._may_read(problem.topic))
-        failing = self._driver.key_client.failing(now)
+        failing = self._key_client.failing(now)
         if denied or lost:
-            own_key = member_key(self._driver.keys.node_id)
+            own_key = member_key(self._driver.node_id)
             others = (each for each in self._driver.members if each.is_live and each.key != own_key)
             self._member_digests = frozenset(each.record.policy_digest for each in others)
         self.problems = (
@@ -113,14 +114,16 @@ class AccessMonitor:
         self.recent_rejections = self._publishers.describe_recent_rejections(now)
 
     def _may_read(self, topic: str) -> bool:
-        return self._driver.admission.policy.may_read(self._driver.keys.node_id, topic)
+        return self._driver.policy.may_read(self._driver.node_id, topic)
 
     def _problem(self, kind: str, topic: str, origin: NodeId | None = None) -> AccessProblem:
         digests = self._member_digests
         if origin is not None:
-            record = self._driver.members.record_of(member_key(origin))
-            digests = frozenset(() if record is None else (record.policy_digest,))
-        return AccessProblem(kind, str(topic), origin, self._driver.signer.policy_digest, digests)
+            member = self._driver.members.get(member_key(origin))
+            digests = frozenset(() if member is None else (member.record.policy_digest,))
+        local = self._driver.members.get(member_key(self._driver.node_id))
+        assert local is not None
+        return AccessProblem(kind, str(topic), origin, local.record.policy_digest, digests)
 
     def _has_policy_changed(self, problem: AccessProblem) -> bool:
         """Whether either side has a new policy, which counts as a fix until the problem recurs."""

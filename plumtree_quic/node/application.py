@@ -54,7 +54,7 @@ class ApplicationStatus:
 
     def policy(self) -> Policy:
         """Return the current policy."""
-        return self._lifecycle.running().driver.admission.policy
+        return self._lifecycle.running().driver.policy
 
     def recent_rejections(self) -> tuple[str, ...]:
         """Describe the publishers that the node has rejected too rarely to be degraded."""

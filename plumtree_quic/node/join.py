@@ -8,8 +8,9 @@ from math import inf
 
 import attrs
 
-from plumtree_quic.driver.seeds import JoinProgress
+from plumtree_quic.driver.seeds import JoinProgress, Seeds
 from plumtree_quic.errors import JoinError, PlumtreeError
+from plumtree_quic.ids import NodeId
 from plumtree_quic.node.state import NodeState
 from plumtree_quic.node.status import NodeStatus
 
@@ -46,6 +47,7 @@ class Joiner:
 
     _state: NodeState
     _status: NodeStatus
+    _dialer: Seeds
     _seeds: Sequence[str]
     is_automatic: bool
     _started_at: float = attrs.field(factory=time.monotonic)
@@ -92,10 +94,16 @@ class Joiner:
 
     def progress(self, seeds: Collection[str] = ()) -> JoinProgress:
         """Return the state of the join, and of the dials to `seeds`."""
-        return self._state.driver().seeds.progress(seeds)
+        self._state.driver()  # raises if the node is not running
+        return self._dialer.progress(seeds)
 
     def _dial(self, seeds: Collection[str]) -> list[str]:
-        return self._state.driver().seeds.dial(seeds, configured=self._seeds)
+        self._state.driver()
+        return self._dialer.dial(seeds, configured=self._seeds)
+
+    def dial_remembered(self, peers: Sequence[tuple[NodeId, Sequence[str]]]) -> None:
+        """Also dial the members that this node knew before it restarted."""
+        self._dialer.dial_remembered(peers)
 
     def start(self) -> bool:
         """Start the automatic join, if any. On True, the caller must await `wait_for_seeds`."""

@@ -8,7 +8,6 @@ import hashlib
 import logging
 import os
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
 
 import attrs
@@ -16,13 +15,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from plumtree_quic.config.textfiles import read_text
-from plumtree_quic.driver.auth.signing import AppData
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import ConfigError
-from plumtree_quic.security.credentials import Credentials, QuicConfig
+from plumtree_quic.security.credentials import QuicConfig
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.policy_file import MAX_POLICY_BYTES
-from plumtree_quic.security.signatures import Signer
 from plumtree_quic.wire.signed import POLICY_DIGEST_BYTES
 
 logger = logging.getLogger("plumtree_quic")
@@ -35,11 +32,6 @@ EXPIRY_WARNINGS_S = (7 * 86_400, 86_400, 3_600)
 # Do not warn while more than this fraction of the certificate's lifetime remains. Some CAs issue
 # certificates that last only hours or days, and renew them with a third to a half of that left.
 EXPIRY_WARNING_FRACTION = 0.25
-
-
-def _check_record_size(driver: Driver, credentials: Credentials) -> None:
-    if driver.trust.is_signing:
-        driver.signer.build_record_with(AppData(), signer=Signer(credentials))
 
 
 def _keep_topics_private(policy: Policy, previous: Policy) -> Policy:
@@ -149,7 +141,7 @@ class Reloader:
         yield from self._check_crls(driver)
         yield from self._reload_policy(driver)
         before = self._file_state
-        self._file_state, problem = self._quic.poll(before, partial(_check_record_size, driver))
+        self._file_state, problem = self._quic.poll(before, driver.trust.check_credentials)
         yield from self._apply_credentials(driver)
         if not problem:
             self._credentials_error = ""
@@ -165,7 +157,7 @@ class Reloader:
 
     def reload_credentials(self, driver: Driver) -> Iterator[SecurityEvent]:
         """Reload the certificate, key, CA and CRLs now. See `QuicConfig.reload` for errors."""
-        self._quic.reload_with(partial(_check_record_size, driver))
+        self._quic.reload_with(driver.trust.check_credentials)
         yield from self._apply_credentials(driver)
 
     def _apply_credentials(self, driver: Driver) -> Iterator[SecurityEvent]:
@@ -202,7 +194,7 @@ class Reloader:
             if text and text == self._last_policy_read[0]:
                 problem = self._last_policy_read[1]  # parsing it again would repeat its warnings
             elif text != self._policy_text:
-                policy = Policy.from_toml(text, str(self._policy_path), driver.keys.node_id)
+                policy = Policy.from_toml(text, str(self._policy_path), driver.node_id)
                 policy.check_requirement(self._require_private)
         except ConfigError as error:
             problem = str(error)
@@ -241,7 +233,7 @@ class Reloader:
         previous_reason = self.revocation_reason
         self.revocation_reason = driver.trust.own_rejection_reason()
         if self.revocation_reason and not previous_reason:
-            yield "credentials.revoked", {"node_id": driver.keys.node_id}
+            yield "credentials.revoked", {"node_id": driver.node_id}
 
     def _check_expiry(self, cert: x509.Certificate) -> Iterator[SecurityEvent]:
         not_after = cert.not_valid_after_utc

@@ -29,6 +29,7 @@ class NodeState:
     Attributes:
         node_id: with instance="auto", the ID has no instance name until startup.
         slot: the port and state directory reserved for this process.
+        address: the advertised "host:port", once the socket is bound.
         phase: "new", "starting", "running", "draining" or "closed".
         loop: the node's event loop, or None before startup and after shutdown.
         conflict: the error that stopped the node, if another process took over its ID.
@@ -47,6 +48,7 @@ class NodeState:
     node_id: NodeId
     slot: "InstanceSlot"
     store: "MessageStore | None" = None
+    address: str = ""
     phase: str = "new"
     started_driver: "Driver | None" = None
     acceptance: "Callable[[], Acceptance] | None" = None

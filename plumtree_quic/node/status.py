@@ -10,8 +10,10 @@ import attrs
 from plumtree_quic.api.members import Branch, Member, Peer
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.driver.driver import Driver
+from plumtree_quic.driver.status import DriverStatus
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.signed import MemberState
+from plumtree_quic.net.engine.selection import EngineChoice
 from plumtree_quic.node.access import AccessMonitor
 from plumtree_quic.node.events import Events
 from plumtree_quic.node.pubsub.delivery import Delivery
@@ -67,6 +69,7 @@ class NodeStatus:
     _quic: QuicConfig
     _config: PlumtreeConfig
     _driver: Driver
+    _driver_status: DriverStatus
     _delivery: Delivery
     _events: Events
     _reloader: Reloader
@@ -86,7 +89,9 @@ class NodeStatus:
     access: AccessMonitor = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self.access = AccessMonitor(self._driver, self._delivery.subscriptions)
+        self.access = AccessMonitor(
+            self._driver, self._delivery.key_client, self._delivery.subscriptions
+        )
 
     # --- inputs ---------------------------------------------------------------------------------
 
@@ -96,7 +101,7 @@ class NodeStatus:
             case MemberJoined(record):
                 self._partitions.on_alive(record.node_id)
             case MemberFailed(node_id):
-                alive_count = self._driver.members.alive_count()
+                alive_count = self._driver_status.alive_count()
                 self._partitions.on_failed(node_id, alive_count, time.monotonic())
             case FellBehind(origin):
                 self._lagging_behind.add(origin, time.monotonic())
@@ -119,10 +124,10 @@ class NodeStatus:
         """Sample the counters that `health` and `readiness` track. Call once a second."""
         now = time.monotonic()
         self._window.sample(self._recent_counters(), now)
-        self._isolation.update(self._driver.status.live_link_count(), now)
+        self._isolation.update(self._driver_status.live_link_count(), now)
         self.access.update(now)
         if self._rejected_signers:
-            trees = self._driver.status.trees()
+            trees = self._driver_status.trees()
             self._rejected_signers.expire({origin: tree.received_at for origin, tree in trees}, now)
 
     def report_losses(self) -> list[Loss]:
@@ -134,7 +139,7 @@ class NodeStatus:
         is_last = self._delivery.is_closed
         # A store remembers its gaps, which are filled or counted after the restart.
         if is_last and self._store is None:
-            self._driver.count_open_gaps(now)
+            self._delivery.streams.count_open_gaps(now)
         losses = self._losses.poll(self._message_stats(), now, is_last=is_last)
         for loss in losses:
             self._events.emit_loss(loss)
@@ -142,10 +147,8 @@ class NodeStatus:
 
     def log_partition_changes(self) -> None:
         """Log the start and end of a likely partition, in which half of the cluster has failed."""
-        table = self._driver.members
         now = time.monotonic()
-        departed = (MemberState.LEFT, None)
-        self._partitions.prune(lambda node_id: table.state_of(member_key(node_id)) in departed, now)
+        self._partitions.prune(lambda each: self._state_of(each) in (MemberState.LEFT, None), now)
         utc_now = datetime.datetime.now(datetime.UTC)
         change = self._partitions.poll_transition(self._current_partition(), utc_now)
         if change is not None:
@@ -175,7 +178,7 @@ class NodeStatus:
 
     def peer_count(self) -> int:
         """See `Node.peer_count`."""
-        return self._driver.members.alive_count() - 1
+        return self._driver_status.alive_count() - 1
 
     def peers(self) -> list[Peer]:
         """See `Node.peers`."""
@@ -192,15 +195,24 @@ class NodeStatus:
                 engine=link.engine,
                 key_exchange=link.key_exchange,
             )
-            for link in self._driver.status.links()
+            for link in self._driver_status.links()
         ]
+
+    @property
+    def engine(self) -> EngineChoice:
+        """See `Node.engine`."""
+        return self._driver_status.engine
+
+    def seed_ids(self) -> set[NodeId]:
+        """See `Node.seeds`."""
+        return self._driver_status.seed_ids()
 
     def tree(self) -> list[Branch]:
         """See `Node.tree`."""
         now = time.monotonic()
         return [
             Branch(origin, tree.parent, tree.children, tree.hops, max(0.0, now - tree.received_at))
-            for origin, tree in self._driver.status.trees()
+            for origin, tree in self._driver_status.trees()
         ]
 
     def unsettled(self, crashed: Collection[str] = ()) -> list[str]:
@@ -214,11 +226,11 @@ class NodeStatus:
         suspected = self._members_in_state(MemberState.SUSPECT)
         if suspected:
             reasons.append(f"{len(suspected)} suspected: {', '.join(suspected[:5])}")
-        return reasons + self._driver.status.unsettled_reasons(time.monotonic())
+        return reasons + self._driver_status.unsettled_reasons(time.monotonic())
 
     def _isolation_reasons(self, crashed: Collection[str]) -> list[str]:
         partition = self._current_partition()
-        reasons = self._driver.status.isolation_reasons()
+        reasons = self._driver_status.isolation_reasons()
         failed = [
             node for node in self._members_in_state(MemberState.DEAD) if node.name not in crashed
         ]
@@ -236,11 +248,15 @@ class NodeStatus:
         return [record.node_id for record, state in members if state is target_state]
 
     def _current_partition(self) -> Partition | None:
-        alive_count = self._driver.members.alive_count()
+        alive_count = self._driver_status.alive_count()
         return self._partitions.current(alive_count, time.monotonic())
 
-    def _is_live(self, member: NodeId) -> bool:
-        return self._driver.members.state_of(member_key(member)) in _LIVE_STATES
+    def _state_of(self, node_id: NodeId) -> MemberState | None:
+        member = self._driver.members.get(member_key(node_id))
+        return None if member is None else member.state
+
+    def _is_live(self, node_id: NodeId) -> bool:
+        return self._state_of(node_id) in _LIVE_STATES
 
     # --- health and counters --------------------------------------------------------------------
 
@@ -255,7 +271,7 @@ class NodeStatus:
     def _snapshot(self, *, is_draining: bool) -> NodeSnapshot:
         now = time.monotonic()
         utc_now = datetime.datetime.now(datetime.UTC)
-        driver = self._driver.status.snapshot(now)
+        driver = self._driver_status.snapshot(now)
         partition = self._current_partition()
         clock_skew = self._delivery.clock_skew
         deltas, window_s = self._window.growth(self._recent_counters(), now)
@@ -318,12 +334,12 @@ class NodeStatus:
 
     def _linked_rejected_signers(self) -> tuple[NodeId, ...]:
         members = self._rejected_signers.members()
-        linked = {link.node_id for link in self._driver.status.links()} if members else set()
+        linked = {link.node_id for link in self._driver_status.links()} if members else set()
         return tuple(member for member in members if member in linked)
 
     def _recent_counters(self) -> dict[str, int]:
         """Return the counters that `health` checks for growth over the last minute."""
-        counters = self._driver.status.health_counters()
+        counters = self._driver_status.health_counters()
         counters["messages"] += self._delivery.delivered
         return counters
 
@@ -333,7 +349,7 @@ class NodeStatus:
         return {
             **self._message_stats(),
             **self._events.stats(),
-            **self._driver.status.stats(),
+            **self._driver_status.stats(),
             "files_unusable": int(bool(self._reloader.disk_error)),
             "certificate_not_before": int(cert.not_valid_before_utc.timestamp()),
             "certificate_not_after": int(cert.not_valid_after_utc.timestamp()),
@@ -342,5 +358,5 @@ class NodeStatus:
 
     def _message_stats(self) -> dict[str, int]:
         """Return the part of `stats` that can indicate a loss. It is polled every second."""
-        driver_stats = self._driver.status.message_stats()
+        driver_stats = self._driver_status.message_stats()
         return driver_stats | self._delivery.stats() | self._subscriber_stats()

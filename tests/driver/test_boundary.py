@@ -1,60 +1,23 @@
-"""node/ and admin/ use the driver only through its interface.
+"""node/ and admin/ use the driver only through a small, shallow interface.
 
-A path is an attribute of `Driver`, or an attribute of one of those: `driver.leave` or
-`driver.keys.node_id`. Each component in COMPONENTS counts as one path, and may be used only through
-the names that are listed for it. MAX_NAMES limits the total if each of those names counts too.
+A path is a chain of attributes on a `Driver`, such as `driver.leave` or `driver.trust.is_trusted`.
+Handing `driver.publisher` to the broadcaster is a single path, so a second limit counts operations:
+every attribute that is used on the driver or on any of its components, however that was obtained.
 """
 
 import pytest
 
-from tests.rigs.attribute_paths import UNTYPED, analyze, find_paths
+from tests.rigs.attribute_paths import UNTYPED, analyze, find_operations, find_paths
 
 pytestmark = pytest.mark.slow  # mypy checks most of the package
 
 PACKAGES = ("plumtree_quic.node", "plumtree_quic.admin")
 MAX_PATHS = 40
-MAX_NAMES = 119
+MAX_OPERATIONS = 103
 MAX_DEPTH = 2
-MAX_COMPONENT_NAMES = 11
+INTERNALS = ("core", "endpoint", "admission", "signer", "keys", "dialer", "persistence")
 
-COMPONENTS = {
-    "audiences": "add find",
-    "counters": "messages_accepted sealed_refused sealed_unreadable",
-    "direct": "cancel offer pull release send wait_writable",
-    "drain": (
-        "fail_store_waiters log_timeout query_coverage unfetched_topics unsent_bytes wait "
-        "wait_until_stored"
-    ),
-    "key_client": (
-        "ask defer expects_key failing fetch_for_replay is_waiting is_wanted "
-        "oldest_wait_started_at on_settled stop_waiting"
-    ),
-    "keyring": "get has_key_for",
-    "leases": "acquire expire skip_linger",
-    "members": "alive_count get members record_of state_of",
-    "persistence": "is_uncommitted seen_through when_durable",
-    "publisher": (
-        "accept accept_large append bottleneck is_durable is_writable last_seq wait_durable "
-        "wait_for_large_slot wait_writable"
-    ),
-    "seeds": "dial dial_remembered progress",
-    "signer": "address app_data build_record_with epoch policy_digest",
-    "status": (
-        "health_counters isolation_reasons links live_link_count message_stats seed_ids "
-        "snapshot stats trees unsettled_reasons"
-    ),
-    "stored_signers": "is_rejected is_waiting_for_crl report_waiting report_withheld",
-    "streams": (
-        "epochs_of expects_earlier expects_more frontiers has_baseline is_missing last_seen "
-        "oldest_epochs origin_id read_cache retained"
-    ),
-    "trust": (
-        "add_chain chain_of check_can_hold_keys check_may_publish is_signing is_trusted "
-        "own_rejection_reason report_inconsistent_chunks report_malformed unknown_status_reasons "
-        "verify"
-    ),
-}
-# What the interface returns. Reading an attribute of one of these is not a path on the driver.
+# What the interface returns. Reading an attribute of one of these is not an operation.
 DATA_CLASSES = (
     # Values and snapshots.
     "AppData Audience DriverSnapshot EngineChoice Intervals JoinProgress LinkSnapshot MemberState "
@@ -67,8 +30,8 @@ PREAMBLE = """
 from collections.abc import Callable
 from typing import Any, cast
 
-from plumtree_quic.driver.dialer import Dialer
 from plumtree_quic.driver.driver import Driver
+from plumtree_quic.driver.publish.publisher import Publisher
 from plumtree_quic.node.state import NodeState
 """
 TOO_DEEP = "core.table.known_count is more than 2 levels deep"
@@ -90,17 +53,18 @@ VIOLATIONS = {
         "def f(d: Driver): d.publisher.flow.window().is_writable(0)",
         "publisher.flow.window.is_writable is more than 2 levels deep",
     ),
-    "core": ("def f(d: Driver): d.core.peers()", "core.peers uses the core"),
-    "unlisted": (
-        "def f(d: Driver): d.publisher.flush()",
-        "publisher.flush is not in the interface of publisher",
-    ),
+    "core": ("def f(d: Driver): d.core.peers()", "core.peers is internal"),
+    "value": ("def f(d: Driver): d.policy.allow.count", "policy.allow.count is more than 2"),
     "getattr": ("def f(d: Driver): getattr(d, 'core')", f"{UNTYPED} cannot be checked"),
     "cast": ("def f(d: Driver): cast(Any, d.drain)", f"drain.{UNTYPED} cannot be checked"),
     "any": ("def f(d: Driver):\n x: Any = d\n x.core.table", f"core.{UNTYPED} cannot be checked"),
-    "too_many": (
-        "def f(dialer: Dialer): dialer.connect, dialer.poll, dialer.restart, dialer.close",
+    "too_many_paths": (
+        "def f(d: Driver): d.perform, d.on_timer, d.pause_peer, d.schedule_turn",
         f"more than {MAX_PATHS} paths",
+    ),
+    "too_many_operations": (
+        "def f(p: Publisher): p.flush, p.advance, p.restart, p.wake",
+        f"more than {MAX_OPERATIONS} operations",
     ),
 }
 
@@ -111,45 +75,34 @@ def checked():
     return analyze(PACKAGES, extra_modules)
 
 
-def paths_used(checked, *extra_modules):
-    modules = [name for name in checked.files if name.startswith(PACKAGES)]
-    return find_paths(checked, [*modules, *extra_modules], DATA_CLASSES.split())
-
-
-def problems(paths):
+def problems(checked, *extra_modules):
+    modules = [*(name for name in checked.files if name.startswith(PACKAGES)), *extra_modules]
+    paths = find_paths(checked, modules)
+    operations = find_operations(checked, modules, DATA_CLASSES.split())
     found = []
-    for path, places in paths.items():
+    for path, places in (*paths.items(), *operations.items()):
         name = ".".join(path)
         if UNTYPED in path:
             found.append(f"{name} cannot be checked: {places}")
         elif len(path) > MAX_DEPTH:
             found.append(f"{name} is more than {MAX_DEPTH} levels deep: {places}")
-        elif path[0] == "core":
-            found.append(f"{name} uses the core: {places}")
-        elif path[0] in COMPONENTS and not set(path[1:]) <= set(COMPONENTS[path[0]].split()):
-            found.append(f"{name} is not in the interface of {path[0]}: {places}")
-    counted = sorted({path[0] if path[0] in COMPONENTS else ".".join(path) for path in paths})
-    if len(counted) > MAX_PATHS:
-        found.append(f"more than {MAX_PATHS} paths: {counted}")
+        elif path[0] in INTERNALS:
+            found.append(f"{name} is internal: {places}")
+    if len(paths) > MAX_PATHS:
+        found.append(f"more than {MAX_PATHS} paths: {sorted(map('.'.join, paths))}")
+    if len(operations) > MAX_OPERATIONS:
+        found.append(f"more than {MAX_OPERATIONS} operations: {sorted(map('.'.join, operations))}")
     return found
 
 
 def test_node_and_admin_stay_within_the_interface(checked):
     # A type error could hide an access.
     assert [error for error in checked.errors if ": error:" in error] == []
-    assert problems(paths_used(checked)) == []
-
-
-def test_components_are_narrow_and_list_only_names_in_use(checked):
-    paths = paths_used(checked)
-    assert len(paths) <= MAX_NAMES
-    for component, names in COMPONENTS.items():
-        assert len(names.split()) <= MAX_COMPONENT_NAMES
-        assert {path[-1] for path in paths if path[0] == component} == set(names.split())
+    assert problems(checked) == []
 
 
 @pytest.mark.parametrize("name", VIOLATIONS)
 def test_violation_is_detected(checked, name):
     expected = VIOLATIONS[name][1]
-    found = problems(paths_used(checked, f"bad_{name}"))
+    found = problems(checked, f"bad_{name}")
     assert any(problem.startswith(expected) for problem in found), found

@@ -8,8 +8,8 @@ import asyncio
 import pytest
 
 from plumtree_quic import MemoryStore
+from plumtree_quic.driver.coverage import ROUND_TIMEOUT_S
 from plumtree_quic.node.maps.comparisons import REQUEST_TIMEOUT_S
-from plumtree_quic.node.pubsub.receipt import ROUND_TIMEOUT_S
 from plumtree_quic.proto.flow.coverage import MAX_OPEN_QUERIES
 from plumtree_quic.proto.groups.kept_group import CALL_TIMEOUT_S
 from plumtree_quic.testing import cluster

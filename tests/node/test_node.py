@@ -197,7 +197,7 @@ async def test_requests_to_a_failed_member_fail(pki, monkeypatch):
         inside.emit(a, MemberFailed(b.id))
         with pytest.raises(ReplyLost):
             await waiting
-        monkeypatch.setattr(inside.core(a).table, "state_of", lambda _key: MemberState.DEAD)
+        inside.core(a).table.get(member_key(b.id)).state = MemberState.DEAD
         with pytest.raises(LinkError, match="has failed"):
             await a.request(b.id, b"?", timeout=WAIT_S)
 

@@ -23,6 +23,7 @@ class FakeDriver:
 
     def __init__(self):
         self.trust = Trust(self)
+        self.node_id = self.keys.node_id
 
     def reload_credentials(self):
         pass

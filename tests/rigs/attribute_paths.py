@@ -1,9 +1,4 @@
-"""Finds the attribute paths on `Driver` that a module uses, from the types that mypy infers.
-
-An attribute access counts if its receiver has the type `Driver`, or a type that an access already
-counted can yield. It therefore makes no difference how the module got the object: from a local
-variable, an attribute, an argument, a call, a container or a callback.
-"""
+"""Finds out how modules use `Driver`, from the types that mypy infers."""
 
 from collections import defaultdict
 from pathlib import Path
@@ -69,17 +64,43 @@ def _is_reflection(expression):
     return is_call and getattr(expression.callee, "name", "") in REFLECTION
 
 
-def find_paths(result, modules, data_classes):
-    """Return the places ("module:line") where `modules` use each path, such as ("core", "table").
-
-    A path ends at one of `data_classes`. It ends in UNTYPED where types can no longer follow it.
-    """
-    driver = result.files[DRIVER.rpartition(".")[0]].names["Driver"].node
-    expressions = [
+def _expressions(result, modules):
+    return [
         (f"{module}:{expression.line}", expression)
         for module in modules
         for expression in get_subexpressions(result.files[module])
     ]
+
+
+def find_paths(result, modules):
+    """Return the chains of attributes on a `Driver`, each with its places ("module:line")."""
+    accesses = [
+        (place, each)
+        for place, each in _expressions(result, modules)
+        if isinstance(each, nodes.MemberExpr)
+    ]
+    receivers = {id(each.expr) for _, each in accesses}
+    places = defaultdict(list)
+    for place, outermost in accesses:
+        access = None if id(outermost) in receivers else outermost
+        path = ()
+        while isinstance(access, nodes.MemberExpr):
+            path = (access.name, *path)
+            access = access.expr
+            if DRIVER in _receiver_names(result.types.get(access)):
+                places[path].append(place)
+                break
+    return places
+
+
+def find_operations(result, modules, data_classes):
+    """Like `find_paths`, but follow the driver's components wherever they are passed.
+
+    An access counts if its receiver is a `Driver`, or has a type that an access already counted can
+    yield. A path ends at one of `data_classes`, or in UNTYPED where types can no longer follow it.
+    """
+    driver = result.files[DRIVER.rpartition(".")[0]].names["Driver"].node
+    expressions = _expressions(result, modules)
     path_of = {DRIVER: (), DRIVER_CONTEXT: ()}
 
     def add_classes(kind, path):

@@ -109,7 +109,7 @@ class Run(StoreSource):
             source=self,
             chunks=chunks,
             signer_validator=TRUST_ALL_SIGNERS,
-            decrypter=Decrypter(None),
+            decrypter=Decrypter(None, None),
         )
         self.catch_up.pull()
 

@@ -49,7 +49,7 @@ class Service:
         reloader, metadata = SimpleNamespace(policy=Policy()), SimpleNamespace(update=dict)
         size, callbacks = host.config.max_message_size, Callbacks(None)
         self.rpc = RpcService(state, size, callbacks, reloader, metadata, print, wait_while_joining)
-        self.rpc.start(host.loop, seed=0)
+        self.rpc.start(host.loop, host.driver.direct, seed=0)
         self.handlers, self.requests = self.rpc.handlers, self.rpc.requests
         host.direct_handler = self.receive_soon
 

@@ -4,9 +4,12 @@ from typing import TYPE_CHECKING
 
 import attrs
 
+from plumtree_quic.driver.auth.signing import AppData
 from plumtree_quic.errors import ConfigError, NotAllowed
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.signed import Bundle
+from plumtree_quic.security.credentials import Credentials
+from plumtree_quic.security.signatures import Signer
 
 if TYPE_CHECKING:
     from plumtree_quic.driver.driver import Driver
@@ -20,10 +23,10 @@ class Trust:
 
     # --- this node --------------------------------------------------------------------------------
 
-    @property
-    def is_signing(self) -> bool:
-        """Whether the cluster signs its messages."""
-        return self._driver.keys.signer is not None
+    def check_credentials(self, credentials: Credentials) -> None:
+        """Raise ConfigError if the node's record would be too large with these credentials."""
+        if self._driver.keys.signer is not None:
+            self._driver.signer.build_record_with(AppData(), signer=Signer(credentials))
 
     def own_rejection_reason(self) -> str:
         """Return why this node's certificate is rejected and how to fix it, or "" if valid."""
@@ -35,7 +38,7 @@ class Trust:
         node_id = self._driver.keys.node_id
         error = self._driver.private_topics_error
         is_reader = any(rule.concerns(node_id, "read", None) for rule in policy.allow)
-        if policy.private_topics and error and (is_reader or not self.is_signing):
+        if policy.private_topics and error and (is_reader or self._driver.keys.signer is None):
             raise ConfigError(f"{policy.name} lists private_topics, but {error}")
 
     def check_may_publish(self, topic: str) -> None:

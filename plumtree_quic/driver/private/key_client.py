@@ -91,6 +91,19 @@ class KeyClient:
         members = _Members(self._driver, self._admission)
         self._fetcher = KeyFetcher(members, self._rng, self._timeout_s)
 
+    @property
+    def has_keys(self) -> bool:
+        """Whether this node holds any key."""
+        return len(self._keyring) > 0
+
+    def get(self, ref: KeyRef) -> TopicKey | None:
+        """Return a key, if it is held."""
+        return self._keyring.get(ref)
+
+    def has_key_for(self, topic: str) -> bool:
+        """Whether a held key is known to encrypt this topic."""
+        return self._keyring.has_key_for(topic)
+
     def receive(self, delivery: Deliver, origin: NodeId, now: float) -> None:
         """Store and deliver a sealed bundle, and fetch its missing keys."""
         bundle = delivery.bundle

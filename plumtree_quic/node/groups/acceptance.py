@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 import attrs
 
 from plumtree_quic.config.patterns import compile_patterns
-from plumtree_quic.driver.driver import Driver
+from plumtree_quic.driver.streams import Streams
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
@@ -27,10 +27,11 @@ _Messages = tuple[Process, int, int]  # a stream, and the first and last number
 
 @attrs.frozen
 class Acceptance:
-    """`running` returns the driver, or raises once the node has stopped."""
+    """`check_running` raises once the node has stopped."""
 
     _keeper: Keeper
-    _running: Callable[[], Driver]
+    _streams: Streams
+    _check_running: Callable[[], object]
 
     async def wait(
         self,
@@ -63,7 +64,7 @@ class Acceptance:
         self, name: str, counts: Callable[[NodeId], object], topic: str, messages: _Messages
     ) -> tuple[str, list[KeptGroup]]:
         """Return a reason, and the groups to ask. Every identity that counts must accept."""
-        self._running()
+        self._check_running()
         self._keeper.flush()
         directory = self._keeper.directory
         for handler, identity in sorted(directory.unknown | directory.refused):
@@ -95,6 +96,5 @@ class Acceptance:
     def _is_evicted(self, messages: _Messages) -> bool:
         """A message that is still buffered is not retained either, but has not been seen yet."""
         stream, first, last = messages
-        streams = self._running().streams
-        is_retained = streams.retained(stream).covers(first, last)
-        return not is_retained and streams.last_seen().get(stream, 0) >= last
+        is_retained = self._streams.retained(stream).covers(first, last)
+        return not is_retained and self._streams.last_seen().get(stream, 0) >= last

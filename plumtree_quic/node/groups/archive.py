@@ -10,7 +10,7 @@ import attrs
 
 from plumtree_quic import wire
 from plumtree_quic.config import PlumtreeConfig
-from plumtree_quic.driver.driver import Driver
+from plumtree_quic.driver.streams import Streams
 from plumtree_quic.errors import WireError
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
@@ -37,7 +37,7 @@ class Archive:
         read_failed_at: when a read from the store last failed.
     """
 
-    _driver: Driver
+    _streams: Streams
     _store: MessageStore | None
     _config: PlumtreeConfig
     read_failed_at: float = -inf
@@ -88,11 +88,11 @@ class Archive:
 
     def streams(self) -> list[Process]:
         """Return the streams that may have retained messages."""
-        return list(self._driver.streams.last_seen())
+        return list(self._streams.last_seen())
 
     def retained(self, stream: Process) -> Intervals:
         """Return the messages of a stream that this node has."""
-        return self._driver.streams.retained(stream)
+        return self._streams.retained(stream)
 
     def available(self, stream: Process) -> Intervals:
         """Like `retained`, but without the messages that replicas would reject as too old."""
@@ -150,7 +150,7 @@ class Archive:
             await asyncio.sleep(0)
 
     async def _read_page(self, stream: Process, first: int, last: int) -> Sequence[StoredBundle]:
-        cached = self._driver.streams.read_cache(stream, first, last)
+        cached = self._streams.read_cache(stream, first, last)
         return await self._read_store(stream, first, last) if cached is None else cached
 
     async def _read_store(self, stream: Process, first: int, last: int) -> Sequence[StoredBundle]:

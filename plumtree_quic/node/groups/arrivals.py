@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 import attrs
 
 from plumtree_quic.driver.driver import Driver
+from plumtree_quic.driver.streams import Streams
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.node.groups.feed import InTransit
 
@@ -15,21 +16,22 @@ class GroupArrivals:
     """Implements `Arrivals`. For `awaits_chunks`, see `Delivery`."""
 
     _driver: Driver
+    _streams: Streams
     _in_transit: Callable[[], list[InTransit]]
     _awaits_chunks: Callable[[Process, int, bool], bool]
 
     def horizon(self) -> Sequence[tuple[Process, int]]:
         """See `Arrivals`."""
-        last_seen = [(key, seq) for key, seq in self._driver.streams.last_seen().items() if seq]
+        last_seen = [(key, seq) for key, seq in self._streams.last_seen().items() if seq]
         return sorted(last_seen, key=lambda item: -item[0][1])
 
     def is_missing(self, stream: Process, seq: int) -> bool:
         """See `Arrivals`."""
-        return self._driver.streams.is_missing(stream, seq, time.monotonic())
+        return self._streams.is_missing(stream, seq, time.monotonic())
 
     def is_in_transit(self, stream: Process, seq: int) -> bool:
         """See `Arrivals`."""
-        if self._driver.persistence.is_uncommitted(stream, (1, seq)):
+        if self._streams.is_uncommitted(stream, (1, seq)):
             return True
         # Once its publisher is gone, an incomplete message may never complete.
         is_live = self._is_live(stream)

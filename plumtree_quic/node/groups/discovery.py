@@ -17,6 +17,7 @@ import attrs
 from plumtree_quic.api.work import GROUP_NAME
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.driver.driver import Driver
+from plumtree_quic.driver.streams import Streams
 from plumtree_quic.node.rpc.requests import Requests
 from plumtree_quic.node.state import NodeState
 
@@ -49,6 +50,7 @@ class Discovery:
 
     _state: NodeState
     _driver: Driver
+    _streams: Streams
     _requests: Requests
     _config: PlumtreeConfig
     _ledgers: Mapping[str, bytes]
@@ -68,7 +70,9 @@ class Discovery:
 
         if self.keeper is None:
             store = self._state.store
-            self.keeper = Keeper(self._driver, self._requests, store, self._config, self._ledgers)
+            self.keeper = Keeper(
+                self._driver, self._streams, self._requests, store, self._config, self._ledgers
+            )
             self._scan_soon(0.0)
         if self.has_published:
             self.keeper.on_published()
@@ -142,7 +146,7 @@ class Discovery:
         from plumtree_quic.node.groups.acceptance import Acceptance
 
         self._state.driver()
-        return Acceptance(self.keeper or self._start_keeper(), self._state.driver)
+        return Acceptance(self.keeper or self._start_keeper(), self._streams, self._state.driver)
 
     def forget(self, name: str) -> int:
         """See `Node.forget_group`."""

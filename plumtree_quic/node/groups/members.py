@@ -39,9 +39,12 @@ class GroupMembers:
     _releases: dict[tuple[NodeId, str, Audience], bool] = attrs.field(factory=dict)
     _is_trusted: dict[NodeId, bool] = attrs.field(factory=dict)
     _local_key: MemberKey = attrs.field(init=False)
+    _identity: NodeId = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._local_key = member_key(self._driver.keys.node_id)
+        node_id = self._driver.node_id
+        self._local_key = member_key(node_id)
+        self._identity = node_id.identity
 
     def invalidate(self) -> None:
         """Make `advertisers` scan the member list again, and `may_receive` decide again."""
@@ -51,18 +54,18 @@ class GroupMembers:
 
     def is_allowed(self, member: NodeId) -> bool:
         """Whether the member may be a replica. Any other could swallow the group's messages."""
-        is_instance = member.identity == self._driver.keys.node_id.identity
+        is_instance = member.identity == self._identity
         return is_instance or bool(self._patterns.find(member.path))
 
     def local(self) -> tuple[NodeId, int]:
         """See `Members`."""
-        return self._driver.keys.node_id, self._driver.signer.epoch
+        return self._driver.node_id, self._driver.epoch
 
     def advertisers(self) -> Sequence[Process]:
         """See `Members`."""
         if self._advertisers is None:
             self._advertisers = self._scan()
-        replicas = [*self._advertisers, (self._local_key, self._driver.signer.epoch)]
+        replicas = [*self._advertisers, (self._local_key, self._driver.epoch)]
         return sorted(replicas, key=lambda process: process[::-1])
 
     def _scan(self) -> list[Process]:
@@ -124,11 +127,11 @@ class GroupMembers:
 
     def may_read(self, member: NodeId, topic: str) -> bool:
         """See `Members`."""
-        return self._driver.admission.policy.may_read(member, topic)
+        return self._driver.policy.may_read(member, topic)
 
     def may_receive(self, member: NodeId, topic: str, audience: Audience) -> bool:
         """See `Members`."""
-        policy = self._driver.admission.policy
+        policy = self._driver.policy
         if policy is not self._policy or len(self._releases) >= MAX_CACHED_RELEASES:
             self._policy = policy
             self._releases.clear()

@@ -61,7 +61,7 @@ class Offers:
         if not bucket.take(now, CALL_COST):
             return None
         offer = read_offer(payload)
-        if offer.receiver_epoch != self._driver.signer.epoch:
+        if offer.receiver_epoch != self._driver.epoch:
             return None
         rows = (*offer.done, *offer.marks)
         cost = sum(1 + CHAIN_COST * bool(each.chain) for each in offer.bundles)
@@ -105,7 +105,7 @@ class Offers:
         if not is_named:
             own_keys = set(map(member_key, own))
             offer = restrict(offer, lambda stream: stream[0] in own_keys)
-        if is_named and self._driver.admission.policy.may_relay(keeper):
+        if is_named and self._driver.policy.may_relay(keeper):
             return offer
         bundles = tuple(each for each in offer.bundles if each.origin in own)
         return attrs.evolve(offer, bundles=bundles)
@@ -118,7 +118,7 @@ class Offers:
         return member.node_id if member is not None and is_live else None
 
     def _has_named_keeper(self, started_by_ms: float = inf) -> bool:
-        policy = self._driver.admission.policy
+        policy = self._driver.policy
         processes = ((key, epoch) for key, epoch in self._named.items() if epoch <= started_by_ms)
         return any(map(policy.may_relay, filter(None, map(self._live_id, processes))))
 

@@ -27,7 +27,7 @@ class EntryChecks:
         """Return the keys whose entries `member` may not receive."""
         copy = self._copy
         driver = copy.node.driver()
-        policy = driver.admission.policy
+        policy = driver.policy
         is_trusted = driver.trust.is_trusted(member)
         default = PUBLIC if policy.is_private_topic(copy.name) else None
         withheld = set()

@@ -54,12 +54,12 @@ class MapCopy:
 
     def may_read(self, member: NodeId) -> bool:
         """Whether the policy allows the member to have a copy."""
-        policy = self.node.driver().admission.policy
+        policy = self.node.driver().policy
         return policy.may_join(member) and policy.may_read(member, self.name)
 
     def may_write(self, member: NodeId) -> bool:
         """Whether the member is a writer. A copy accepts entries from nobody else."""
-        policy = self.node.driver().admission.policy
+        policy = self.node.driver().policy
         return self.may_read(member) and policy.may_publish(member, (self.name,))
 
     def author_of(self, key: str) -> NodeId | None:
@@ -73,7 +73,7 @@ class MapCopy:
 
     def audience(self) -> Audience | None:
         """Return the map's readers according to this node's policy, or None if it is public."""
-        policy = self.node.driver().admission.policy
+        policy = self.node.driver().policy
         return policy.audience(self.name) if policy.is_private_topic(self.name) else None
 
     def values(self) -> dict[str, bytes]:
@@ -144,7 +144,7 @@ class MapCopy:
             raise TimedOut(f"the change to map {self.name!r} timed out, but may still take effect")
 
     def _check_writable(self) -> None:
-        policy = self.node.driver_for_broadcast().admission.policy
+        policy = self.node.driver_for_broadcast().policy
         if self._broadcaster.reject_reason:
             raise NotAllowed(self._broadcaster.reject_reason)
         if not self.may_write(self.node.node_id):
@@ -184,7 +184,7 @@ class MapCopy:
         """Return the next page after `cursor`, once there is one or `wait_s` has passed."""
         await self.wait_ready(wait_s)
         state = self.state
-        epoch = self.node.driver().signer.epoch
+        epoch = self.node.driver().epoch
         if cursor[:2] == [epoch, state.revision]:
             await self.changed.wait(wait_s)
         old_epoch, revision, evicted = cursor or (0, 0, 0)

@@ -63,7 +63,8 @@ class Maps:
         copy = MapCopy(name, self._state, self._broadcaster)
         checks = EntryChecks(copy, self._validate)
         signal_gap = partial(self._signal_gap, name)
-        sync = MapSync(copy, Comparisons(copy, self._rpc.requests, checks, signal_gap))
+        comparisons = Comparisons(copy, self._rpc.requests, checks, signal_gap)
+        sync = MapSync(copy, comparisons, self._rpc.transport)
         self._rpc.handlers.add_builtins({copy.handler: Builtin(copy.may_read, sync.respond)})
         self.by_name[name] = sync
         self._start(sync)

@@ -15,6 +15,7 @@ from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.node.maps.comparisons import Comparisons
 from plumtree_quic.node.maps.copy import MapCopy
+from plumtree_quic.node.rpc.transport import RpcTransport
 from plumtree_quic.proto.maps.audiences import AudienceUpdate
 from plumtree_quic.proto.maps.planner import MAX_PAUSE_S, MIN_PAUSE_S, Copies, Planner
 from plumtree_quic.security.policy import Policy
@@ -49,6 +50,7 @@ class MapSync:
 
     copy: MapCopy
     comparisons: Comparisons
+    _transport: RpcTransport
     planner: Planner | None = None
     is_overdue: bool = False
     _wakeup: Waiters = attrs.field(factory=Waiters)
@@ -60,9 +62,9 @@ class MapSync:
 
     def copies(self, driver: Driver) -> Copies:
         """Return the other copies."""
-        local_id = driver.keys.node_id
+        local_id = driver.node_id
         handler = self.copy.handler
-        policy = driver.admission.policy
+        policy = driver.policy
         holders = sorted(
             (member.record.epoch, member.node_id, member.record.minor)
             for member in list(driver.members)
@@ -75,8 +77,8 @@ class MapSync:
             each: roles.get(each) or (self.copy.may_read(each), self.copy.may_write(each))
             for _, each, _ in holders
         }
-        linked = {link.peer for link in list(driver.endpoint.links())}
-        own_rank = (not self.copy.may_write(local_id), driver.signer.epoch, local_id)
+        linked = {link.peer for link in list(self._transport.links())}
+        own_rank = (not self.copy.may_write(local_id), driver.epoch, local_id)
         return Copies(
             [each for each, (_, may_write) in self._roles.items() if may_write],
             [each for each, role in self._roles.items() if role == (True, False)],
@@ -101,7 +103,7 @@ class MapSync:
         driver = copy.node.driver()
         if not copy.is_ready or self.planner is None:
             return
-        if driver.admission.policy is not self._applied_policy:
+        if driver.policy is not self._applied_policy:
             self._on_new_policy(driver)
         if (update := self._audience_update) is None:
             return
@@ -113,7 +115,7 @@ class MapSync:
         copy = self.copy
         if self._applied_policy is not None:
             self.comparisons.refusals.retry()
-        self._applied_policy = driver.admission.policy
+        self._applied_policy = driver.policy
         self._audience_update = None
         # A policy that calls the map public may be outdated, so only a new write lifts an audience.
         if (audience := copy.audience()) is not None and copy.may_write(copy.node.node_id):
@@ -166,7 +168,7 @@ class MapSync:
         while not copy.is_ready:
             for writer in [*planner.startup_writers(self.copies(driver)), None]:
                 await self._compare(planner, writer)
-                is_writer = copy.may_write(driver.keys.node_id)
+                is_writer = copy.may_write(driver.node_id)
                 may_start = is_writer and (copy.has_file or not is_cut_off())
                 copies = self.copies(driver)
                 now = time.monotonic()
@@ -194,5 +196,4 @@ class MapSync:
             return
         await self.comparisons.compare(writer, planner)
         # A writer accepts only a few dozen links, and other copies may be waiting for one.
-        if (driver := self.copy.node.started_driver) is not None:
-            driver.leases.skip_linger(writer)
+        self._transport.channel.skip_linger(writer)

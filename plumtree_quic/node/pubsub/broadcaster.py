@@ -17,6 +17,7 @@ from plumtree_quic.api.message import Message
 from plumtree_quic.api.subscribe import Topics
 from plumtree_quic.config.arguments import check_string, check_timeout, check_topic
 from plumtree_quic.driver.driver import Driver
+from plumtree_quic.driver.publish.publisher import Publisher
 from plumtree_quic.errors import (
     ConfigError,
     MessageTooLarge,
@@ -27,11 +28,7 @@ from plumtree_quic.errors import (
 )
 from plumtree_quic.messages.keys import Provenance
 from plumtree_quic.node.pubsub.join_buffer import JoinBuffer
-from plumtree_quic.node.pubsub.provenance import (
-    check_dead_letter,
-    provenance_from_headers,
-    provenance_of,
-)
+from plumtree_quic.node.pubsub.provenance import ProvenanceLog, check_dead_letter
 from plumtree_quic.node.pubsub.receipt import Receipt, make_receipt
 from plumtree_quic.node.state import NodeState
 from plumtree_quic.observe.publish_stall import Bottleneck, PublishStall
@@ -70,6 +67,13 @@ class Broadcaster:
     _policy: Policy | None = None
     # The thread in which a broadcast last found the node's event loop running.
     _thread_id: int = 0
+    publisher: Publisher = attrs.field(init=False)
+    _provenance: ProvenanceLog = attrs.field(init=False)
+
+    def start(self, publisher: Publisher, provenance: ProvenanceLog) -> None:
+        """Connect to a started driver."""
+        self.publisher = publisher
+        self._provenance = provenance
 
     def append(self, payload: bytes, topic: str) -> Receipt | None:
         """Add a message to a partly filled bundle, or return None if it needs `broadcast`.
@@ -93,10 +97,8 @@ class Broadcaster:
         ):
             return None
         driver = state.driver()
-        if driver.admission.policy is self._policy and (
-            seq := driver.publisher.append(topic, payload)
-        ):
-            return make_receipt(state, topic, driver.signer.epoch, seq, seq)
+        if driver.policy is self._policy and (seq := self.publisher.append(topic, payload)):
+            return make_receipt(state, topic, self.publisher.epoch, seq, seq)
         return None
 
     def broadcast(
@@ -123,7 +125,8 @@ class Broadcaster:
         send = self._send if self._spans is None else self._send_traced
         provenance = None
         if source is not None:
-            provenance = provenance_of(self._state.driver(), source, topic)
+            self._state.driver()  # raises if the node is not running
+            provenance = self._provenance.of_message(source, topic)
         elif packed_headers and SOURCE_TOPIC_HEADER.encode() in packed_headers:
             arguments = (payloads, topic, packed_trace, packed_headers, timeout_s, on_sequenced)
             return self._send_dead_letter(partial(send, *arguments), topic, packed_headers)
@@ -134,9 +137,9 @@ class Broadcaster:
     async def _send_dead_letter(
         self, send: Callable[[Provenance | None], Awaitable[Receipt]], topic: str, headers: bytes
     ) -> Receipt:
-        driver = self._state.driver()
+        self._state.driver()  # raises if the node is not running
         unpacked = wire.read_headers(headers)
-        return await send(await provenance_from_headers(driver, self._state.store, unpacked, topic))
+        return await send(await self._provenance.of_headers(self._state.store, unpacked, topic))
 
     def prepare_replay(self, letter: Message, topics: Topics) -> tuple[str, dict[str, str]]:
         """Return a dead letter's original topic and headers, or raise as `Node.replay` does."""
@@ -151,8 +154,8 @@ class Broadcaster:
                 f"topics={topics!r}"
             )
         driver = self._state.driver_for_broadcast()
-        check_dead_letter(driver.admission.policy, letter.topic, topic, NotAllowed)
-        provenance_of(driver, letter, topic)
+        check_dead_letter(driver.policy, letter.topic, topic, NotAllowed)
+        self._provenance.of_message(letter, topic)
         self._check_sendable(driver, (letter.payload,), topic)
         return topic, headers
 
@@ -207,7 +210,7 @@ class Broadcaster:
                 return receipt
             error_text = "no seed has responded yet; nothing was sent"
             flushed = self.join_buffer.done.wait()
-            await self._wait_with_deadline(driver, flushed, deadline, error_text, "seeds")
+            await self._wait_with_deadline(flushed, deadline, error_text, "seeds")
             self._state.driver_for_broadcast()  # raises if the node stopped during the wait
         index = first_seq = last_seq = last_small_seq = 0
         while index < len(payloads):
@@ -227,16 +230,16 @@ class Broadcaster:
                 first_seq = first_seq or large_first_seq
                 index += 1
                 continue
-            if not driver.publisher.is_writable:
+            if not self.publisher.is_writable:
                 progress = _describe_progress(index, len(payloads)) or "; nothing was sent"
                 error_text = f"the send buffer stayed full{progress}"
-                writable = driver.publisher.wait_writable()
-                await self._wait_with_deadline(driver, writable, deadline, error_text)
+                writable = self.publisher.wait_writable()
+                await self._wait_with_deadline(writable, deadline, error_text)
                 self._state.driver_for_broadcast()
                 if _needs_chunks(driver, size, topic):
                     continue  # the topic became private during the wait
             batch = payloads[index : index + wire.MAX_BUNDLE_MESSAGES]
-            last_seq, count, is_bundle_full = driver.publisher.accept(
+            last_seq, count, is_bundle_full = self.publisher.accept(
                 topic, batch, trace_context, headers, provenance
             )
             first_seq = first_seq or last_seq - count + 1
@@ -254,13 +257,13 @@ class Broadcaster:
                 error_text = (
                     f"messages {first_seq} to {last_seq} are being sent but are not all stored yet"
                 )
-            stored = driver.publisher.wait_durable(last_small_seq)
-            if not await self._wait_with_deadline(driver, stored, deadline, error_text, "store"):
+            stored = self.publisher.wait_durable(last_small_seq)
+            if not await self._wait_with_deadline(stored, deadline, error_text, "store"):
                 self._raise_closed("the node was shut down before the broadcast was stored")
         self.stall.since = math.inf  # publishing is not stalled
         if self.after_send is not None:
             await self.after_send()
-        return make_receipt(self._state, topic, driver.signer.epoch, first_seq, last_seq)
+        return make_receipt(self._state, topic, self.publisher.epoch, first_seq, last_seq)
 
     async def _send_large(
         self,
@@ -275,31 +278,26 @@ class Broadcaster:
         provenance: Provenance | None,
     ) -> tuple[int, int]:
         """Send a chunked message, and return its first and last sequence numbers."""
-        driver = self._state.driver_for_broadcast()
+        self._state.driver_for_broadcast()
         error_text = (
             f"another large message is still being sent; this one was not sent{progress_text}"
         )
-        await self._wait_with_deadline(
-            driver, driver.publisher.wait_for_large_slot(), deadline, error_text
-        )
-        driver = self._state.driver_for_broadcast()
+        await self._wait_with_deadline(self.publisher.wait_for_large_slot(), deadline, error_text)
+        self._state.driver_for_broadcast()
         self._state.measures.message_size.observe(len(payload))
-        first_seq, last_seq, all_queued = driver.publisher.accept_large(
+        first_seq, last_seq, all_queued = self.publisher.accept_large(
             topic, payload, trace_context, headers, provenance
         )
         if on_sequenced is not None:
             on_sequenced(first_seq, last_seq)
         error_text = f"message {first_seq} is still being sent{progress_text}"
         # The message already has sequence numbers, so it is sent even if this call is canceled.
-        if not await self._wait_with_deadline(
-            driver, asyncio.shield(all_queued), deadline, error_text
-        ):
+        if not await self._wait_with_deadline(asyncio.shield(all_queued), deadline, error_text):
             self._raise_closed("the node was shut down before the broadcast was fully sent")
         return first_seq, last_seq
 
     async def _wait_with_deadline(
         self,
-        driver: Driver,
         awaitable: Awaitable[_T],
         deadline: float | None,
         error_text: str,
@@ -308,7 +306,7 @@ class Broadcaster:
         """Await `awaitable`, raising TimedOut with `error_text` at the monotonic `deadline`."""
         now = time.monotonic()
         remaining_s = None if deadline is None else deadline - now
-        self.stall.start_wait(cause or driver.publisher.bottleneck(), now)
+        self.stall.start_wait(cause or self.publisher.bottleneck(), now)
         try:
             async with asyncio.timeout(remaining_s):
                 return await awaitable
@@ -323,7 +321,7 @@ class Broadcaster:
             raise NotAllowed(self.reject_reason)
         if self._state.store is not None and (failure := self._state.store.failing):
             raise StoreError(f"publishing is disabled: cannot write to the store: {failure}")
-        policy = driver.admission.policy
+        policy = driver.policy
         if policy is not self._policy:
             self._allowed_topics = set()
             self._policy = policy
@@ -349,7 +347,7 @@ class Broadcaster:
 
 
 def _needs_chunks(driver: Driver, size: int, topic: str) -> bool:
-    is_private = driver.admission.policy.is_private_topic(topic)
+    is_private = driver.policy.is_private_topic(topic)
     return size > (wire.MAX_SEALED_PAYLOAD_BYTES if is_private else wire.MAX_PAYLOAD_BYTES)
 
 

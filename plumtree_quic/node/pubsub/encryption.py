@@ -11,18 +11,17 @@ At a given node, each private topic of a sealed bundle is one of:
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import reduce
 
-import attrs
-
 from plumtree_quic import wire
 from plumtree_quic.api.message import Message, attach_traces_and_headers, decode_messages
 from plumtree_quic.config.patterns import Topic
 from plumtree_quic.driver.driver import Driver
+from plumtree_quic.driver.private.key_client import KeyClient
 from plumtree_quic.errors import NotAllowed
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.keys import PUBLIC
 from plumtree_quic.messages.signed import Bundle, Range
-from plumtree_quic.node.pubsub.provenance import record_audiences
+from plumtree_quic.node.pubsub.provenance import ProvenanceLog
 from plumtree_quic.security.audiences import intersect
 from plumtree_quic.security.decryption import DecryptionKey
 from plumtree_quic.security.keyring import TopicKey
@@ -49,22 +48,31 @@ def _unlock(keys: dict[str, TopicKey]) -> dict[str, DecryptionKey]:
     return {topic: DecryptionKey(key) for topic, key in keys.items()}
 
 
-@attrs.frozen
 class Decrypter:
     """Opens sealed bundles. `validate` is the delegate's check, if it has one."""
 
-    _driver: Driver
-    _validate: Callable[[Message], bool] | None = None
+    def __init__(
+        self,
+        driver: Driver,
+        key_client: KeyClient,
+        validate: Callable[[Message], bool] | None = None,
+    ) -> None:
+        self._driver = driver
+        self._key_client = key_client
+        self._validate = validate
+        self.provenance = ProvenanceLog(driver, key_client)
+        self._unreadable_count = 0
+        self._rejected_count = 0
 
     def is_hidden(self, topic: str) -> bool:
         """Whether this node may not read the topic."""
-        return not self._driver.admission.policy.may_read(self._driver.keys.node_id, topic)
+        return not self._driver.policy.may_read(self._driver.node_id, topic)
 
     def _visible(self, bundle: Bundle) -> Iterator[tuple[int, str, TopicKey | None]]:
         """Yield the index, name and key (if held) of each private topic that is not hidden."""
         for index, key_id in enumerate(bundle.topic_key_ids):
             if key_id and not self.is_hidden(topic := bundle.topics[index]):
-                yield index, topic, self._driver.keyring.get((bundle.origin, key_id))
+                yield index, topic, self._key_client.get((bundle.origin, key_id))
 
     def keys(self, bundle: Bundle) -> dict[str, TopicKey]:
         """Return the keys of a bundle's readable topics."""
@@ -75,9 +83,9 @@ class Decrypter:
         bundle = stored.bundle
         keys = self.keys(bundle) if bundle.extras.topic_key_ids else {}
         messages = decode_messages(bundle, stored.origin, stored.hop, now, _unlock(keys))
-        if keys or self._driver.keyring:
+        if keys or self._key_client.has_keys:
             audiences = {topic: key.audience for topic, key in keys.items()}
-            record_audiences(self._driver.audiences, bundle, messages, audiences)
+            self.provenance.record(bundle, messages, audiences)
         return messages
 
     def decode_large(self, chunks: Sequence[StoredBundle], now: float) -> Message:
@@ -96,16 +104,16 @@ class Decrypter:
         # A policy change can give the chunks different audiences.
         audiences = [key.audience for each in keys for key in each.values()]
         audience = reduce(intersect, audiences, PUBLIC)
-        record_audiences(self._driver.audiences, bundle, [message], {message.topic: audience})
+        self.provenance.record(bundle, [message], {message.topic: audience})
         return message
 
     def validate(self, stored: StoredBundle, messages: list[Message]) -> list[Message]:
         """Drop the private messages that the delegate rejects. Public ones were checked earlier."""
-        if self._validate is None or stored.origin == self._driver.keys.node_id:
+        if self._validate is None or stored.origin == self._driver.node_id:
             return messages
         private = self.keys(stored.bundle)
         valid = [each for each in messages if each.topic not in private or self._validate(each)]
-        self._driver.counters.sealed_refused += len(messages) - len(valid)
+        self._rejected_count += len(messages) - len(valid)
         return valid
 
     def unreadable(self, bundle: Bundle, matches: Matches) -> list[Range]:
@@ -141,4 +149,8 @@ class Decrypter:
 
     def count_lost(self, count: int) -> None:
         """Count unreadable messages. The periodic loss report then calls `on_loss` and `on_gap`."""
-        self._driver.counters.sealed_unreadable += count
+        self._unreadable_count += count
+
+    def stats(self) -> dict[str, int]:
+        """Return how many private messages lacked their key, and how many the delegate rejected."""
+        return {"sealed_unreadable": self._unreadable_count, "sealed_refused": self._rejected_count}

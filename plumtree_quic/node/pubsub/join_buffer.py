@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import attrs
 
 from plumtree_quic import wire
+from plumtree_quic.driver.publish.publisher import Publisher
 from plumtree_quic.messages.keys import Provenance
 from plumtree_quic.node.pubsub.receipt import Receipt, make_receipt, update_epoch
 from plumtree_quic.node.state import NodeState
@@ -34,6 +35,7 @@ class JoinBuffer:
     """
 
     _state: NodeState
+    _publisher: Publisher
     _max_messages: int
     done: asyncio.Event = attrs.field(factory=asyncio.Event)
     _entries: deque[_BufferedBroadcast] = attrs.field(factory=deque)
@@ -59,9 +61,8 @@ class JoinBuffer:
         if self._is_flushing or last_seq > self._max_messages or needs_chunking:
             return None
         self._count = last_seq
-        epoch = self._state.driver().signer.epoch
         # Sequence numbers start at 1, and nothing is sent ahead of the buffered messages.
-        receipt = make_receipt(self._state, topic, epoch, first_seq, last_seq)
+        receipt = make_receipt(self._state, topic, self._publisher.epoch, first_seq, last_seq)
         self._entries.append(
             _BufferedBroadcast(payloads, topic, trace_context, headers, provenance, receipt)
         )
@@ -80,16 +81,16 @@ class JoinBuffer:
             self._entries.popleft()
 
     async def _send(self, entry: _BufferedBroadcast) -> None:
-        driver = self._state.driver()
+        self._state.driver()  # raises if the node has stopped
         index = 0
         # The epoch (start time) increases if a member remembers this node's previous process.
-        update_epoch(entry.receipt, driver.signer.epoch)
+        update_epoch(entry.receipt, self._publisher.epoch)
         while index < len(entry.payloads):
-            if not driver.publisher.is_writable:
-                await driver.publisher.wait_writable()
+            if not self._publisher.is_writable:
+                await self._publisher.wait_writable()
                 self._state.driver()  # raises if the node stopped during the wait
             batch = entry.payloads[index : index + wire.MAX_BUNDLE_MESSAGES]
-            _, accepted_count, is_bundle_full = driver.publisher.accept(
+            _, accepted_count, is_bundle_full = self._publisher.accept(
                 entry.topic, batch, entry.trace_context, entry.headers, entry.provenance
             )
             index += accepted_count

@@ -10,6 +10,8 @@ from collections.abc import Mapping, Sequence
 from functools import reduce
 from itertools import zip_longest
 
+import attrs
+
 from plumtree_quic import wire
 from plumtree_quic.api.dead_letters import (
     ID_HEADER,
@@ -19,6 +21,7 @@ from plumtree_quic.api.dead_letters import (
 )
 from plumtree_quic.api.message import Message
 from plumtree_quic.driver.driver import Driver
+from plumtree_quic.driver.private.key_client import KeyClient
 from plumtree_quic.errors import ConfigError, NotAllowed
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.keys import MAX_AUDIENCE_BYTES, PUBLIC, Audience, Provenance
@@ -33,27 +36,6 @@ _MESSAGE_ID = re.compile(r".+/([0-9]{1,18})/([0-9]{1,18})")
 _PACKED_ID_HEADER = ID_HEADER.encode()
 
 
-def record_audiences(
-    log: AudienceLog, bundle: Bundle, messages: Sequence[Message], private: Mapping[str, Audience]
-) -> None:
-    """Set and log the audiences of a bundle's messages. Call it before they are delivered."""
-    if not messages:
-        return
-    origin = messages[0].origin
-    stream = _stream(origin, bundle.epoch)
-    for topic, key_id in zip_longest(bundle.topics, bundle.topic_key_ids):
-        if topic in private or not key_id:
-            log.add(origin, stream, topic, private.get(topic, PUBLIC), (bundle.first, bundle.last))
-    for message in messages if private else ():
-        audience = private.get(message.topic, PUBLIC)
-        object.__setattr__(message, "_audience", audience)
-        # The application may forward a dead letter with its headers, which name another message.
-        if _PACKED_ID_HEADER in message._headers and audience != PUBLIC:
-            headers = message.headers
-            source = headers.get(SOURCE_TOPIC_HEADER, "")
-            log.add(origin, f"letter {headers.get(ID_HEADER)}", source, audience, (0, 0))
-
-
 def check_dead_letter(policy: Policy, source: str, target: str, error: type[Exception]) -> None:
     """Raise `error` if `source` is private, and the policy gives `target` other readers."""
     if policy.is_private_topic(source) and not (
@@ -65,36 +47,96 @@ def check_dead_letter(policy: Policy, source: str, target: str, error: type[Exce
         )
 
 
-def provenance_of(driver: Driver, message: Message, target: str) -> Provenance | None:
-    """Return how to seal `message` on `target`, or None if it is public. Raises NotAllowed."""
-    message_id = str(message.id)
-    audience = message._audience or _logged_audience(
-        driver, message.origin, message_id, message.topic
-    )
-    if audience is None:
-        raise _unknown_audience(message_id, message.topic)
-    return _check(driver.admission.policy, Provenance(message.topic, audience), target)
+@attrs.frozen
+class ProvenanceLog:
+    """Remembers the audiences of the messages that this node has delivered."""
 
+    _driver: Driver
+    _key_client: KeyClient
+    _log: AudienceLog = attrs.field(factory=AudienceLog)
 
-async def provenance_from_headers(
-    driver: Driver, store: MessageStore | None, headers: Mapping[str, str], target: str
-) -> Provenance | None:
-    """Like `provenance_of`, for the message that a dead letter's headers name."""
-    source = headers.get(SOURCE_TOPIC_HEADER)
-    if source is None:
-        return None
-    if ID_HEADER not in headers:  # the application's own data, not a received message
-        check_dead_letter(driver.admission.policy, source, target, NotAllowed)
-        return None
-    origin = headers.get(ORIGIN_HEADER, "")
-    audience = _logged_audience(driver, origin, headers[ID_HEADER], source)
-    if audience is None and store is not None:  # a client keeps its messages over a restart
-        audience = await _stored_audience(driver, store, headers)
-    if audience is None:  # last, because any publisher can name any message in a letter
-        audience = driver.audiences.find(f"letter {headers[ID_HEADER]}", source, 0)
-    if audience is None:
-        raise _unknown_audience(headers[ID_HEADER], source)
-    return _check(driver.admission.policy, Provenance(source, audience), target)
+    def record(
+        self, bundle: Bundle, messages: Sequence[Message], private: Mapping[str, Audience]
+    ) -> None:
+        """Set and log the audiences of a bundle's messages. Call it before they are delivered."""
+        if not messages:
+            return
+        origin = messages[0].origin
+        stream = _stream(origin, bundle.epoch)
+        for topic, key_id in zip_longest(bundle.topics, bundle.topic_key_ids):
+            if topic in private or not key_id:
+                self._log.add(
+                    origin, stream, topic, private.get(topic, PUBLIC), (bundle.first, bundle.last)
+                )
+        for message in messages if private else ():
+            audience = private.get(message.topic, PUBLIC)
+            object.__setattr__(message, "_audience", audience)
+            # The application may forward a dead letter, whose headers name another message.
+            if _PACKED_ID_HEADER in message._headers and audience != PUBLIC:
+                headers = message.headers
+                source = headers.get(SOURCE_TOPIC_HEADER, "")
+                self._log.add(origin, f"letter {headers.get(ID_HEADER)}", source, audience, (0, 0))
+
+    def of_message(self, message: Message, target: str) -> Provenance | None:
+        """Return how to seal `message` on `target`, or None if it is public. Raises NotAllowed."""
+        message_id = str(message.id)
+        audience = message._audience or self._logged_audience(
+            message.origin, message_id, message.topic
+        )
+        if audience is None:
+            raise _unknown_audience(message_id, message.topic)
+        return _check(self._driver.policy, Provenance(message.topic, audience), target)
+
+    async def of_headers(
+        self, store: MessageStore | None, headers: Mapping[str, str], target: str
+    ) -> Provenance | None:
+        """Like `of_message`, for the message that a dead letter's headers name."""
+        source = headers.get(SOURCE_TOPIC_HEADER)
+        if source is None:
+            return None
+        if ID_HEADER not in headers:  # the application's own data, not a received message
+            check_dead_letter(self._driver.policy, source, target, NotAllowed)
+            return None
+        origin = headers.get(ORIGIN_HEADER, "")
+        audience = self._logged_audience(origin, headers[ID_HEADER], source)
+        if audience is None and store is not None:  # a client keeps its messages over a restart
+            audience = await self._stored_audience(store, headers)
+        if audience is None:  # last, because any publisher can name any message in a letter
+            audience = self._log.find(f"letter {headers[ID_HEADER]}", source, 0)
+        if audience is None:
+            raise _unknown_audience(headers[ID_HEADER], source)
+        return _check(self._driver.policy, Provenance(source, audience), target)
+
+    def _logged_audience(self, origin: str, message_id: str, topic: str) -> Audience | None:
+        match = _MESSAGE_ID.fullmatch(message_id)
+        if match and (audience := self._log.find(_stream(origin, match[1]), topic, int(match[2]))):
+            return audience
+        is_private = self._driver.policy.is_private_topic(topic)
+        return None if is_private or self._key_client.has_key_for(topic) else PUBLIC
+
+    async def _stored_audience(
+        self, store: MessageStore, headers: Mapping[str, str]
+    ) -> Audience | None:
+        """Return the audience of the message that a dead letter names, if all of it is stored."""
+        match = _MESSAGE_ID.fullmatch(headers[ID_HEADER])
+        if match is None:
+            return None
+        topic = headers[SOURCE_TOPIC_HEADER]
+        bundles: list[Bundle] = []
+        with contextlib.suppress(ConfigError, TimeoutError):
+            stream = member_key(NodeId.parse(headers.get(ORIGIN_HEADER, ""))), int(match[1])
+            bundles = await _read(store, stream, int(match[2]), int(match[2]))
+            if bundles and bundles[0].is_chunk:
+                bundles = await _read(store, stream, *bundles[0].chunk_range)
+        audiences = []
+        for bundle in bundles:
+            key_id = dict(zip_longest(bundle.topics, bundle.topic_key_ids)).get(topic)
+            if topic in bundle.topics and not key_id:
+                audiences.append(PUBLIC)
+            elif key_id and (key := self._key_client.get((bundle.origin, key_id))):
+                audiences.append(key.audience)
+        is_complete = bundles and len(audiences) == bundles[0].chunk_count
+        return reduce(intersect, audiences) if is_complete else None
 
 
 def _stream(origin: str, epoch: int | str) -> str:
@@ -102,45 +144,11 @@ def _stream(origin: str, epoch: int | str) -> str:
     return f"{origin[:MAX_ID_BYTES]}/{epoch}"
 
 
-def _logged_audience(driver: Driver, origin: str, message_id: str, topic: str) -> Audience | None:
-    match = _MESSAGE_ID.fullmatch(message_id)
-    log = driver.audiences
-    if match and (audience := log.find(_stream(origin, match[1]), topic, int(match[2]))):
-        return audience
-    is_private = driver.admission.policy.is_private_topic(topic)
-    return None if is_private or driver.keyring.has_key_for(topic) else PUBLIC
-
-
 def _unknown_audience(message_id: str, topic: str) -> NotAllowed:
     return NotAllowed(
         f"cannot tell who may read message {message_id} on the private topic {topic!r}: this "
         "node has not delivered it recently, or has restarted since"
     )
-
-
-async def _stored_audience(
-    driver: Driver, store: MessageStore, headers: Mapping[str, str]
-) -> Audience | None:
-    """Return the audience of the message that a dead letter names, if the store has all of it."""
-    match = _MESSAGE_ID.fullmatch(headers[ID_HEADER])
-    if match is None:
-        return None
-    topic = headers[SOURCE_TOPIC_HEADER]
-    bundles: list[Bundle] = []
-    with contextlib.suppress(ConfigError, TimeoutError):
-        stream = member_key(NodeId.parse(headers.get(ORIGIN_HEADER, ""))), int(match[1])
-        bundles = await _read(store, stream, int(match[2]), int(match[2]))
-        if bundles and bundles[0].is_chunk:
-            bundles = await _read(store, stream, *bundles[0].chunk_range)
-    audiences = []
-    for bundle in bundles:
-        key_id = dict(zip_longest(bundle.topics, bundle.topic_key_ids)).get(topic)
-        if topic in bundle.topics and not key_id:
-            audiences.append(PUBLIC)
-        elif key_id and (key := driver.keyring.get((bundle.origin, key_id))):
-            audiences.append(key.audience)
-    is_complete = bundles and len(audiences) == bundles[0].chunk_count
-    return reduce(intersect, audiences) if is_complete else None
 
 
 async def _read(store: MessageStore, stream: StreamKey, first: int, last: int) -> list[Bundle]:

@@ -13,7 +13,8 @@ from functools import partial
 import attrs
 
 from plumtree_quic.api.message import Message
-from plumtree_quic.driver.driver import Driver
+from plumtree_quic.driver.auth.trust import Trust
+from plumtree_quic.driver.streams import Streams
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.signed import Bundle
@@ -54,7 +55,8 @@ class Reassembler:
     _timeout_s: float
     _subscriptions: SubscriptionRegistry
     _callbacks: Callbacks
-    _driver: Driver
+    _trust: Trust
+    _streams: Streams
     _decrypter: Decrypter
     _on_delivered: Callable[[], None]
     _defer: Callable[[StoredBundle, Callable[[], None]], set[str]]
@@ -172,13 +174,13 @@ class Reassembler:
         def seen_through(origin: MemberKey, epoch: int, seq: int) -> int:
             if self._reads_in_progress[origin, epoch, seq]:
                 return seq - 1
-            return self._driver.persistence.seen_through(origin, epoch, seq)
+            return self._streams.seen_through(origin, epoch, seq)
 
         self.chunks.drop_unavailable(seen_through)
-        self.chunks.expire(now, self._driver.streams.expects_more)
+        self.chunks.expire(now, self._streams.expects_more)
         self._report_dropped()
         for catch_up in self._subscriptions.catch_ups:
-            catch_up.expire_chunks(seen_through, self._driver.streams.expects_more, now)
+            catch_up.expire_chunks(seen_through, self._streams.expects_more, now)
 
     def fetch_chunks(
         self, stored: StoredBundle, on_chunk: Callable[[StoredBundle], None], start: int
@@ -220,7 +222,7 @@ class Reassembler:
         try:
             message = self._decrypter.decode_large(chunks, time.monotonic())
         except WireError as error:
-            self._driver.trust.report_malformed(bundle.origin, str(error), time.monotonic())
+            self._trust.report_malformed(bundle.origin, str(error), time.monotonic())
             return []
         must_validate = self._callbacks.has_validate and origin != self._local_id
         if must_validate and not self._callbacks.accepts(message):
@@ -246,6 +248,6 @@ class Reassembler:
             topics = dropped.chunks[0].bundle.topics
             if dropped.reason is DropReason.CONFLICT:
                 violation = "conflicting chunks of a message"
-                self._driver.trust.report_inconsistent_chunks(origin, violation, time.monotonic())
+                self._trust.report_inconsistent_chunks(origin, violation, time.monotonic())
             for subscription in self._subscriptions.match_live(topics, origin == self._local_id):
                 subscription.on_message_dropped(origin, dropped, time.monotonic())

@@ -13,6 +13,7 @@ from plumtree_quic.messages.direct import Direct, DirectKind
 from plumtree_quic.messages.link import Feature, Lane
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.net.interface import LinkProtocol
+from plumtree_quic.node.rpc.transport import RpcTransport
 from plumtree_quic.node.state import NodeState
 
 
@@ -21,45 +22,46 @@ class GoAway:
     """Sends and receives GOAWAY. State is kept per link, so a peer's restart resets it."""
 
     _state: NodeState
+    _transport: RpcTransport
     _sent: dict[NodeId, LinkProtocol] = attrs.field(factory=dict)
     _acknowledged: dict[NodeId, LinkProtocol] = attrs.field(factory=dict)
     _draining: dict[NodeId, LinkProtocol] = attrs.field(factory=dict)
 
     def announce(self) -> None:
         """Send GOAWAY on every link that supports it, unless it was already sent there."""
-        driver = self._state.driver()
-        for link in driver.endpoint.links():
+        for link in self._transport.links():
             if link.features & Feature.GOAWAY and self._sent.get(link.peer) is not link:
                 self._sent[link.peer] = link
-                driver.direct.send(link.peer, Direct(DirectKind.GOAWAY, 0, b""))
+                self._transport.try_send(link.peer, Direct(DirectKind.GOAWAY, 0, b""))
 
     def has_in_flight(self) -> bool:
         """Return whether a call or reply may be in flight between this node and a live peer."""
-        driver = self._state.driver()
+        members = self._state.driver().members
         return any(
             self._acknowledged.get(link.peer) is not self._sent.get(link.peer)
             or link.acknowledged(Lane.DIRECT) < link.written(Lane.DIRECT)
-            for link in driver.endpoint.links()
-            if driver.members.state_of(member_key(link.peer)) is not MemberState.DEAD
+            for link in self._transport.links()
+            if (member := members.get(member_key(link.peer))) is None
+            or member.state is not MemberState.DEAD
         )
 
     def receive(self, peer: NodeId, message: Direct) -> None:
         """Handle a GOAWAY or a GOAWAY_ACK."""
         if message.kind is DirectKind.GOAWAY:
             self.mark_draining(peer)
-            self._state.driver().direct.send(peer, Direct(DirectKind.GOAWAY_ACK, 0, b""))
+            self._transport.try_send(peer, Direct(DirectKind.GOAWAY_ACK, 0, b""))
         elif peer in self._sent:
             self._acknowledged[peer] = self._sent[peer]
 
     def mark_draining(self, peer: NodeId) -> None:
         """Mark `peer` as draining, so that no more calls are sent to it."""
-        if (link := self._state.driver().endpoint.link(peer)) is not None:
+        if (link := self._transport.channel.link(peer)) is not None:
             self._draining[peer] = link
 
     def is_draining(self, peer: NodeId) -> bool:
         """Return whether `peer` is draining, and would therefore reject a call."""
         link = self._draining.get(peer)
-        return link is not None and link is self._state.driver().endpoint.link(peer)
+        return link is not None and link is self._transport.channel.link(peer)
 
     def link_down(self, peer: NodeId) -> None:
         """Discard the state for a disconnected peer."""

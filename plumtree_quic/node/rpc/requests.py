@@ -78,7 +78,7 @@ class Requests:
     """Sends a node's requests to handlers. `max_bytes` limits the size of requests and replies."""
 
     _max_bytes: int
-    _transport: RpcTransport
+    transport: RpcTransport
     _authorization: Authorization
     _goaway: GoAway
     _pending: PendingReplies
@@ -103,7 +103,7 @@ class Requests:
         )
         if self._spans is not None and not request.trace:
             request.trace = self._spans.current()
-        self._transport.check_running()
+        self.transport.check_running()
         if len(request.payload) > self._max_bytes:
             raise MessageTooLarge(
                 f"payload of {len(request.payload)} bytes exceeds max_message_size "
@@ -121,7 +121,7 @@ class Requests:
 
     async def request(self, target: NodeId, request: OutgoingRequest) -> bytes:
         """Call one member and return its reply. See `Node.request` for errors."""
-        now = self._transport.loop.time()
+        now = self.transport.loop.time()
         return await self.call(target, request, now, now + request.timeout_s, inf)
 
     async def call(
@@ -136,7 +136,7 @@ class Requests:
 
         Cancellation is propagated to the remote handler.
         """
-        transport = self._transport
+        transport = self.transport
         loop = transport.loop
         handler = request.handler
         if request.span is not None:
@@ -201,7 +201,7 @@ class Requests:
     async def _connect(self, target: NodeId, handler: str, deadline: float) -> None:
         try:
             async with asyncio.timeout_at(deadline):
-                await self._transport.connect(target)
+                await self.transport.connect(target)
         except TimeoutError:
             label = _label(target, handler)
             raise LinkError(f"{label} was not called: timed out waiting for a writable link")
@@ -209,12 +209,12 @@ class Requests:
         self._authorization.check_may_serve(target, handler)
 
     def _offer_large(self, target: NodeId, call: CallPayload) -> OutgoingTransfer:
-        if not self._transport.has_feature(target, Feature.PIECES):
+        if not self.transport.has_feature(target, Feature.PIECES):
             raise MessageTooLarge(
                 f"payload of {len(call.payload)} bytes: {target} runs an older version, which "
                 f"accepts at most {wire.MAX_PAYLOAD_BYTES}"
             )
-        return self._transport.offer_call(target, call)
+        return self.transport.offer_call(target, call)
 
     def on_response(self, peer: NodeId, response: Direct) -> None:
         """Complete the pending request that `response` belongs to."""
@@ -240,10 +240,10 @@ class Requests:
         seq = response.seq
         (size, _) = wire.read_large_announcement(response.payload)
         if size > self._max_bytes:
-            self._transport.try_send(peer, Direct(DirectKind.REPLY_REFUSED, seq, b""))
+            self.transport.try_send(peer, Direct(DirectKind.REPLY_REFUSED, seq, b""))
             future.set_result(response)
             return
-        transfer = self._transport.receive_large(peer, True, seq, size)
+        transfer = self.transport.receive_large(peer, True, seq, size)
         if transfer is None:
             return
 
@@ -255,7 +255,7 @@ class Requests:
                 future.set_result(Direct(DirectKind.REPLY, seq, payload))
 
         transfer.payload.add_done_callback(on_payload)
-        future.add_done_callback(lambda _: self._transport.release(transfer))
+        future.add_done_callback(lambda _: self.transport.release(transfer))
 
 
 def _label(target: NodeId, handler: str) -> str:

@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from plumtree_quic import wire
+from plumtree_quic.driver.direct.channel import DirectChannel
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.direct import Direct, DirectKind
@@ -46,10 +47,10 @@ class RpcService:
         spans: "SpanFactory | None" = None,
     ) -> None:
         self._state = state
-        self._transport = transport = RpcTransport(state, wait_while_joining, self.receive)
+        self.transport = transport = RpcTransport(state, wait_while_joining, self.receive)
         auth = Authorization(reloader, transport, report)
         self.pending = PendingReplies()
-        self.goaway = goaway.GoAway(state)
+        self.goaway = goaway.GoAway(state, transport)
         self.handlers = handlers.Handlers(
             max_bytes,
             transport,
@@ -70,9 +71,10 @@ class RpcService:
             **dict.fromkeys((DirectKind.MESSAGE, DirectKind.REQUEST), self.direct.receive),
         }
 
-    def start(self, loop: asyncio.AbstractEventLoop, seed: int) -> None:
-        """Bind the service to the node's event loop, and seed its load balancer."""
-        self._transport.loop = loop
+    def start(self, loop: asyncio.AbstractEventLoop, channel: DirectChannel, seed: int) -> None:
+        """Bind the service to the node's event loop and links, and seed its load balancer."""
+        self.transport.loop = loop
+        self.transport.channel = channel
         self.router.rng.seed(seed)
 
     def receive(self, peer: NodeId, message: Direct) -> None:

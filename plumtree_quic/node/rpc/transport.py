@@ -7,16 +7,16 @@ The transport assigns sequence numbers, and makes senders wait while a link's se
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+import time
+from collections.abc import Awaitable, Callable, Collection
 
 import attrs
 
 from plumtree_quic import wire
 from plumtree_quic.config.addresses import Address, parse_address
-from plumtree_quic.driver.direct.channel import Lease
+from plumtree_quic.driver.direct.channel import DirectChannel, Lease
 from plumtree_quic.driver.direct.piece_receiver import IncomingTransfer
 from plumtree_quic.driver.direct.piece_sender import OutgoingTransfer
-from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import ConfigError, LinkError, PlumtreeError
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages import MIN_VERSION
@@ -25,6 +25,7 @@ from plumtree_quic.messages.link import Feature, Lane
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.net.interface import LinkProtocol
 from plumtree_quic.node.state import NodeState
+from plumtree_quic.proto.membership.members import MemberInfo
 
 CONNECT_TIMEOUT_S = 10.0
 LOOPBACK_RTT_S = 0.000_1
@@ -62,6 +63,7 @@ class RpcTransport:
     _last_seq: int = 0
     # Set at startup. Looking up the running loop costs a system call on Python 3.11.
     loop: asyncio.AbstractEventLoop = attrs.field(init=False)
+    channel: DirectChannel = attrs.field(init=False)
 
     @property
     def local_id(self) -> NodeId:
@@ -76,11 +78,12 @@ class RpcTransport:
         """Return the link to `target` if `connect` would return immediately."""
         if target == self._state.node_id:
             return _LOOPBACK
-        driver = self._state.driver()
-        link = driver.endpoint.link(target)
+        members = self._state.driver().members
+        link = self.channel.link(target)
         if link is None or link.send_capacity(_DIRECT_LANE) <= 0:
             return None
-        return None if driver.members.state_of(member_key(target)) in _GONE_STATES else link
+        member = members.get(member_key(target))
+        return None if member is not None and member.state in _GONE_STATES else link
 
     async def connect(self, target: NodeId) -> None:
         """Wait until there is a writable link to `target`, dialing it if necessary.
@@ -89,31 +92,32 @@ class RpcTransport:
             LinkError: `target` is unknown, has failed or left, or could not be reached in time.
             NodeClosed: the node is not running.
         """
-        driver = self._state.driver()
         self._check_not_gone(target)
-        if target != self._state.node_id and driver.endpoint.link(target) is None:
-            await self._dial(driver, target)
+        if target != self._state.node_id and self.channel.link(target) is None:
+            await self._dial(target)
         await self.wait_writable(target)
 
+    def _member(self, target: NodeId) -> MemberInfo | None:
+        return self._state.driver().members.get(member_key(target))
+
     def _check_not_gone(self, target: NodeId) -> None:
-        member_state = self._state.driver().members.state_of(member_key(target))
-        if member_state in _GONE_STATES and target != self._state.node_id:
-            raise LinkError(f"{target} has {_GONE_STATES[member_state]}, so nothing was sent")
+        member = self._member(target)
+        if member is not None and member.state in _GONE_STATES and target != self._state.node_id:
+            raise LinkError(f"{target} has {_GONE_STATES[member.state]}, so nothing was sent")
 
     async def wait_writable(self, target: NodeId) -> None:
         """Wait until the link to `target`, if there is one, has space in its send buffer."""
-        await self._state.driver().direct.wait_writable(target)
-        self._state.driver()  # raises if the node has stopped meanwhile
+        self.check_running()
+        await self.channel.wait_writable(target)
+        self.check_running()  # raises if the node has stopped meanwhile
 
-    async def _dial(self, driver: Driver, target: NodeId) -> None:
-        await self.wait_while_joining(
-            lambda: driver.members.record_of(member_key(target)) is not None
-        )
-        if not driver.dialer.dial_member(target):
+    async def _dial(self, target: NodeId) -> None:
+        await self.wait_while_joining(lambda: self._member(target) is not None)
+        if not self.channel.dial(target):
             raise LinkError(f"{target} is not a known member; join its cluster first")
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                while driver.endpoint.link(target) is None:
+                while self.channel.link(target) is None:
                     await self._state.peer_waiters.wait()
                     self._check_not_gone(target)
         except TimeoutError:
@@ -124,16 +128,21 @@ class RpcTransport:
         if target == self._state.node_id:
             return _LOOPBACK
         try:
-            return self._state.driver().endpoint.link(target)
+            self._state.driver()
         except PlumtreeError:
             return None
+        return self.channel.link(target)
+
+    def links(self) -> Collection[LinkProtocol]:
+        """Return the links to all peers."""
+        return self.channel.links()
 
     def address_of(self, target: NodeId) -> Address | None:
         """Return the address that `target` advertises, or None if it is unknown."""
-        record = self._state.driver().members.record_of(member_key(target))
-        if record is not None and record.addresses:
+        member = self._member(target)
+        if member is not None and member.record.addresses:
             with contextlib.suppress(ConfigError):
-                return parse_address(record.addresses[0])
+                return parse_address(member.record.addresses[0])
         return None
 
     def supports(self, target: NodeId, kind: DirectKind) -> bool:
@@ -154,10 +163,15 @@ class RpcTransport:
         return NO_LINK_RTT_S if link is None else link.path().rtt_s
 
     def lease_link(self, target: NodeId) -> Lease:
-        """Keep the link to `target` open for a pending reply. See `LinkLeases.acquire`."""
+        """Keep the link to `target` open for a pending reply. See `DirectChannel.lease`."""
         if target == self._state.node_id:
             return Lease()
-        return self._state.driver().leases.acquire(target)
+        self._state.driver()
+        return self.channel.lease(target)
+
+    def expire_leases(self) -> None:
+        """Let the links close that requests no longer use. Call this once a second."""
+        self.channel.expire_leases(time.monotonic())
 
     def is_writable(self, target: NodeId) -> bool:
         """Return whether `wait_writable` would return immediately."""
@@ -166,12 +180,12 @@ class RpcTransport:
 
     def send(self, target: NodeId, kind: DirectKind, payload: bytes) -> int:
         """Send a message, and return its new sequence number. Raises LinkError or NodeClosed."""
-        direct = self._state.driver().direct
+        self._state.driver()
         self._last_seq += 1
         message = Direct(kind, self._last_seq, payload)
         if target == self._state.node_id:
             self.loop.call_soon(self._receive, target, message)
-        elif not direct.send(target, message):
+        elif not self.channel.send(target, message):
             raise LinkError(f"the link to {target} went down before the message was sent")
         return self._last_seq
 
@@ -182,13 +196,13 @@ class RpcTransport:
         link's send buffer is full.
         """
         try:
-            direct = self._state.driver().direct
+            self._state.driver()
         except PlumtreeError:
             return False
         if target == self._state.node_id:
             self.loop.call_soon(self._receive, target, message)
             return True
-        return direct.send(target, message, unless_full=unless_full)
+        return self.channel.send(target, message, unless_full=unless_full)
 
     def offer_call(self, target: NodeId, call: wire.CallPayload) -> OutgoingTransfer:
         """Announce a large call, whose payload `target` can pull until `stop_sending` is called.
@@ -199,19 +213,20 @@ class RpcTransport:
         announcement = wire.pack_large_announcement(len(call.payload), call_header)
         seq = self.send(target, DirectKind.LARGE_CALL, announcement)
         transfer = OutgoingTransfer(target, False, seq, call.payload, lambda: None)
-        self._state.driver().direct.offer(transfer)
+        self.channel.offer(transfer)
         return transfer
 
     def stop_sending(self, transfer: OutgoingTransfer) -> None:
         """Stop sending a large call or reply."""
-        with contextlib.suppress(PlumtreeError):
-            self._state.driver().direct.cancel(transfer)
+        if self._state.is_live():
+            self.channel.cancel(transfer)
 
     async def send_large_reply(self, target: NodeId, seq: int, payload: bytes) -> None:
         """Announce a large reply, and wait until `target` has pulled the whole payload."""
         fully_sent = asyncio.Event()
         transfer = OutgoingTransfer(target, True, seq, payload, fully_sent.set)
-        self._state.driver().direct.offer(transfer)
+        self.check_running()
+        self.channel.offer(transfer)
         try:
             offer = Direct(DirectKind.LARGE_REPLY, seq, wire.pack_large_announcement(len(payload)))
             self.try_send(target, offer)
@@ -227,9 +242,10 @@ class RpcTransport:
         Returns None if the transfer is already in progress. Call `release` once the payload has
         been consumed or is no longer needed.
         """
-        return self._state.driver().direct.pull(peer, is_reply, seq, size)
+        self.check_running()
+        return self.channel.pull(peer, is_reply, seq, size)
 
     def release(self, transfer: IncomingTransfer) -> None:
         """Release a transfer's memory reservation and discard any pieces received."""
-        with contextlib.suppress(PlumtreeError):
-            self._state.driver().direct.release(transfer)
+        if self._state.is_live():
+            self.channel.release(transfer)

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from plumtree_quic.driver.direct.channel import LINGER_S, LinkLeases
+from plumtree_quic.driver.direct.channel import LINGER_S, DirectChannel
 
 PEER = "spiffe://test/node/b"
 
@@ -17,6 +17,9 @@ class Endpoint:
 
     def link(self, _peer):
         return SimpleNamespace(address=("127.0.0.1", 7946))
+
+    def links(self):
+        return []
 
     def maintain_link(self, peer, _addresses, _now):
         self.maintained.add(peer)
@@ -40,43 +43,42 @@ def endpoint():
 def leases(endpoint, neighbors):
     core = SimpleNamespace(overlay=SimpleNamespace(wants=neighbors.__contains__))
     loop = SimpleNamespace(time=lambda: 0.0)
-    return LinkLeases(
-        SimpleNamespace(core=core, endpoint=endpoint, loop=loop, schedule_turn=lambda: None)
-    )
+    driver = SimpleNamespace(core=core, endpoint=endpoint, loop=loop, schedule_turn=lambda: None)
+    return DirectChannel(driver, None, None, None)
 
 
 def test_link_lingers_after_the_last_lease_is_released(leases, endpoint):
-    leases.acquire(PEER).pending_requests -= 1
-    leases.expire(1.0)
-    lease = leases.acquire(PEER)
-    leases.expire(50.0)
+    leases.lease(PEER).pending_requests -= 1
+    leases.expire_leases(1.0)
+    lease = leases.lease(PEER)
+    leases.expire_leases(50.0)
     assert endpoint.maintained == {PEER}
     lease.pending_requests -= 1
-    leases.expire(100.0)
-    leases.expire(100.0 + LINGER_S - 1)
+    leases.expire_leases(100.0)
+    leases.expire_leases(100.0 + LINGER_S - 1)
     assert endpoint.maintained == {PEER}
-    leases.expire(100.0 + LINGER_S)
+    leases.expire_leases(100.0 + LINGER_S)
     assert not endpoint.maintained
 
 
 def test_link_dropped_by_the_overlay_stays_open_while_leased(leases, endpoint, neighbors):
     neighbors.add(PEER)
     endpoint.maintained.add(PEER)
-    lease = leases.acquire(PEER)
+    lease = leases.lease(PEER)
     neighbors.remove(PEER)
     leases.disconnect_if_idle(PEER, 2.0)
     assert endpoint.maintained == {PEER}
     lease.pending_requests -= 1
-    leases.expire(3.0)
-    leases.expire(3.0 + LINGER_S)
+    leases.expire_leases(3.0)
+    leases.expire_leases(3.0 + LINGER_S)
     assert not endpoint.maintained
 
 
 def test_link_wanted_by_the_overlay_outlives_its_lease(leases, endpoint, neighbors):
-    leases.acquire(PEER).pending_requests -= 1
+    leases.lease(PEER).pending_requests -= 1
     neighbors.add(PEER)
-    leases.expire(1.0)
-    leases.expire(1.0 + LINGER_S)
+    leases.expire_leases(1.0)
+    leases.expire_leases(1.0 + LINGER_S)
     assert endpoint.maintained == {PEER}
     leases.disconnect_if_idle(PEER, 100.0)
     assert not endpoint.maintained

@@ -139,8 +139,9 @@ async def test_reply_can_be_canceled_just_as_its_last_piece_is_sent(rig):
     direct = SimpleNamespace(
         send=lambda *_, unless_full: True, offer=rig.sender.offer, cancel=rig.sender.cancel
     )
-    driver = SimpleNamespace(direct=direct)
-    transport = RpcTransport(NodeState(B, None, started_driver=driver), None, None)
+    state = NodeState(B, None, phase="running", started_driver=object())
+    transport = RpcTransport(state, None, None)
+    transport.channel = direct
     replying = asyncio.create_task(transport.send_large_reply(A, 1, bytes(2 * PIECE_BYTES)))
     await asyncio.sleep(0)
     rig.sender.on_requested(A, True, 1)

@@ -84,7 +84,7 @@ def catch_up(store, subscription, cursor=None):
         Source(store),
         chunks,
         TRUST_ALL_SIGNERS,
-        Decrypter(None),
+        Decrypter(None, None),
     )
     return feeder, cursor
 
