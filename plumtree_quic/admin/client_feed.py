@@ -188,7 +188,7 @@ class Forwarder:
         if message.origin != self._node.id or not self._pending_echoes.covers(seq, seq):
             return False
         driver = lifecycle_of(self._node).state.started_driver
-        # Sequence numbers restart in each epoch (process lifetime), so the epoch must match too.
+        # Sequence numbers restart in each epoch, so the epoch must match too.
         return driver is not None and driver.epoch == message.epoch
 
 

@@ -311,11 +311,7 @@ def write_atomically(path: Path, content: bytes) -> None:
         temp_path.unlink(missing_ok=True)
         raise
     # The rename is only durable once the directory has been synced.
-    directory_fd = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        system.sync(directory_fd)
-    finally:
-        os.close(directory_fd)
+    system.sync_directory(path.parent)
 
 
 def _known_peers(members: Sequence[Member], local_id: NodeId) -> list[KnownPeer]:

@@ -1,8 +1,8 @@
 """A node's delivery spans, and the span exporter of a standalone node. See also api/spans.py.
 
-Only nodes with a tracer import this module. The origin (publisher) signs the trace context, so
-relays cannot alter it. A delivery span is a child of the publish span, and records the route in
-`plumtree.hops` and `plumtree.peer`.
+Only nodes with a tracer import this module. The origin signs the trace context, so relays cannot
+alter it. A delivery span is a child of the publish span, and records the route in `plumtree.hops`
+and `plumtree.peer`.
 """
 
 import contextlib

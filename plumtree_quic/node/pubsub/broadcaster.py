@@ -196,7 +196,7 @@ class Broadcaster:
         driver = self._state.driver_for_broadcast()
         self._thread_id = get_ident()
         self._check_sendable(driver, payloads, topic)
-        deadline = None if timeout_s is None else time.monotonic() + timeout_s
+        deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
         if self.join_buffer is not None:
             is_durable = self._state.store is not None and self._state.store.durable
             receipt = (
@@ -272,7 +272,7 @@ class Broadcaster:
         topic: str,
         trace_context: bytes,
         headers: bytes,
-        deadline: float | None,
+        deadline: float,
         progress_text: str,
         on_sequenced: OnSequenced | None,
         provenance: Provenance | None,
@@ -299,13 +299,13 @@ class Broadcaster:
     async def _wait_with_deadline(
         self,
         awaitable: Awaitable[_T],
-        deadline: float | None,
+        deadline: float,
         error_text: str,
         cause: Bottleneck | None = None,
     ) -> _T:
         """Await `awaitable`, raising TimedOut with `error_text` at the monotonic `deadline`."""
         now = time.monotonic()
-        remaining_s = None if deadline is None else deadline - now
+        remaining_s = None if deadline == math.inf else deadline - now
         self.stall.start_wait(cause or self.publisher.bottleneck(), now)
         try:
             async with asyncio.timeout(remaining_s):

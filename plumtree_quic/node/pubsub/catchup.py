@@ -308,7 +308,7 @@ class CatchUp:
 
         `is_last_stored` means that the last bundle consumed is still stored. The store evicts
         oldest first, so the missing messages were not evicted: they were corrupt, or their epoch
-        (one process lifetime of their publisher) has expired.
+        has expired.
         """
         first = self.next_offset
         self.next_offset = end_offset

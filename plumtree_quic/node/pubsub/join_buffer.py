@@ -83,7 +83,7 @@ class JoinBuffer:
     async def _send(self, entry: _BufferedBroadcast) -> None:
         self._state.driver()  # raises if the node has stopped
         index = 0
-        # The epoch (start time) increases if a member remembers this node's previous process.
+        # The epoch increases if a member remembers this node's previous process.
         update_epoch(entry.receipt, self._publisher.epoch)
         while index < len(entry.payloads):
             if not self._publisher.is_writable:
