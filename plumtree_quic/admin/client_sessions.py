@@ -220,7 +220,8 @@ class _ClientSession:
         self._is_leaving = is_leaving
         # Calls and subscriptions are keyed by call number.
         self._calls: dict[int, asyncio.Task[None]] = {}
-        self._call_bytes = self.acks_in_progress = 0
+        self._call_bytes = 0
+        self.acks_in_progress = 0
         self._call_ended = asyncio.Event()
         # A large call counts against the client's share until its reply is sent, but keeps its
         # reservation in the shared budget only until its work is done.

@@ -89,7 +89,8 @@ class Reloader:
         self._file_state: object = None
         self._rejected_file_state: object = None
         self._last_policy_read = ("", "")
-        self._credentials_error = self._policy_error = ""
+        self._credentials_error = ""
+        self._policy_error = ""
 
     @property
     def disk_error(self) -> str:
@@ -186,7 +187,8 @@ class Reloader:
     def _reload_policy(self, driver: Driver) -> Iterator[SecurityEvent]:
         if self._policy_path is None:
             return
-        text = problem = ""
+        text = ""
+        problem = ""
         policy = None
         try:
             # This runs on the event loop, so it must not block on a pipe.

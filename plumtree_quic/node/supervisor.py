@@ -38,7 +38,8 @@ class SupervisedTask:
         self._context = copy_context() if context is None else context
         self._crash_monitor = CallbackMonitor(f"background task {name!r}")
         self._restart_timer: asyncio.TimerHandle | None = None
-        self._is_cancelled = self._skips_delay = False
+        self._is_cancelled = False
+        self._skips_delay = False
         self._start()
 
     def cancel(self) -> None:

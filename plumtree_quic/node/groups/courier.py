@@ -66,7 +66,8 @@ class Courier:
         """Send these messages in pages, for as long as the replica has room."""
         group = self._group
         page: list[StoredBundle] = []
-        size = count = 0
+        size = 0
+        count = 0
         async for stored in self._archive.read(stream, seqs):
             bundle = stored.bundle
             bundle_size = max(len(bundle.raw), bundle.body_bytes) + len(stored.origin)
@@ -80,7 +81,8 @@ class Courier:
                     if not group.room:
                         return
                 page = []
-                size = count = 0
+                size = 0
+                count = 0
             page.append(stored)
             size += bundle_size
             count += bundle.count

@@ -212,7 +212,10 @@ class Broadcaster:
             flushed = self.join_buffer.done.wait()
             await self._wait_with_deadline(flushed, deadline, error_text, "seeds")
             self._state.driver_for_broadcast()  # raises if the node stopped during the wait
-        index = first_seq = last_seq = last_small_seq = 0
+        index = 0
+        first_seq = 0
+        last_seq = 0
+        last_small_seq = 0
         while index < len(payloads):
             size = len(payloads[index])
             if size > wire.MAX_SEALED_PAYLOAD_BYTES and _needs_chunks(driver, size, topic):

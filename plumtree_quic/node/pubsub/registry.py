@@ -81,7 +81,10 @@ class SubscriptionRegistry:
         self.catch_ups: list[CatchUp] = []
         self.delivered_offsets: dict[str, int] = {}
         # Totals from closed subscriptions.
-        self._dropped = self._overflows = self._gaps = self._late = 0
+        self._dropped = 0
+        self._overflows = 0
+        self._gaps = 0
+        self._late = 0
 
     def __iter__(self) -> Iterator[AnySubscription]:
         """Iterate over the open subscriptions. Thread-safe."""

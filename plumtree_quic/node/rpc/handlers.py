@@ -702,7 +702,8 @@ class Handlers:
 
     def reject_waiting(self) -> None:
         """Reject all queued and future requests, so that their callers can fail over."""
-        self._is_leaving = self._is_closed = True
+        self._is_leaving = True
+        self._is_closed = True
         self._reject_queued()
 
     def _reject_queued(self) -> None:

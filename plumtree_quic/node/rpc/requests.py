@@ -238,7 +238,7 @@ class Requests:
 
     def _receive_pieces(self, peer: NodeId, response: Direct, future: Response) -> None:
         seq = response.seq
-        (size, _) = wire.read_large_announcement(response.payload)
+        size, _ = wire.read_large_announcement(response.payload)
         if size > self._max_bytes:
             self.transport.try_send(peer, Direct(DirectKind.REPLY_REFUSED, seq, b""))
             future.set_result(response)

@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from plumtree_quic.proto.keys.mixing import RETURN_WINDOW_S, OlderMembers
+from plumtree_quic.proto.keys.older_members import RETURN_WINDOW_S, OlderMembers
 
 
 def with_members(**minors):
