@@ -98,7 +98,7 @@ class Joiner:
         return self._dialer.progress(seeds)
 
     def _dial(self, seeds: Collection[str]) -> list[str]:
-        self._state.driver()
+        self._state.driver()  # raises if the node is not running
         return self._dialer.dial(seeds, configured=self._seeds)
 
     def dial_remembered(self, peers: Sequence[tuple[NodeId, Sequence[str]]]) -> None:

@@ -34,7 +34,7 @@ class Trust:
 
     def check_can_hold_keys(self) -> None:
         """Raise ConfigError if the node's settings or store rule out what its policy asks of it."""
-        policy = self._driver.admission.policy
+        policy = self._driver.policy
         node_id = self._driver.keys.node_id
         error = self._driver.private_topics_error
         is_reader = any(rule.concerns(node_id, "read", None) for rule in policy.allow)
@@ -44,7 +44,7 @@ class Trust:
     def check_may_publish(self, topic: str) -> None:
         """Raise NotAllowed if the policy forbids publishing, or nobody could decrypt the topic."""
         driver = self._driver
-        policy = driver.admission.policy
+        policy = driver.policy
         node_id = driver.keys.node_id
         if not policy.may_publish(node_id, (topic,)):
             raise NotAllowed(

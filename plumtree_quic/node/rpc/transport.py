@@ -72,7 +72,7 @@ class RpcTransport:
 
     def check_running(self) -> None:
         """Raise NodeClosed, or the error that stopped the node, if it is not running."""
-        self._state.driver()
+        self._state.driver()  # raises if the node is not running
 
     def ready_link(self, target: NodeId) -> "LinkProtocol | _Loopback | None":
         """Return the link to `target` if `connect` would return immediately."""
@@ -166,7 +166,7 @@ class RpcTransport:
         """Keep the link to `target` open for a pending reply. See `DirectChannel.lease`."""
         if target == self._state.node_id:
             return Lease()
-        self._state.driver()
+        self._state.driver()  # raises if the node is not running
         return self.channel.lease(target)
 
     def expire_leases(self) -> None:
@@ -180,7 +180,7 @@ class RpcTransport:
 
     def send(self, target: NodeId, kind: DirectKind, payload: bytes) -> int:
         """Send a message, and return its new sequence number. Raises LinkError or NodeClosed."""
-        self._state.driver()
+        self._state.driver()  # raises if the node is not running
         self._last_seq += 1
         message = Direct(kind, self._last_seq, payload)
         if target == self._state.node_id:
