@@ -11,6 +11,7 @@ from plumtree_quic.driver.driver import Driver
 from plumtree_quic.driver.private.key_client import KeyClient
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.node.pubsub.subscription import AnySubscription
+from plumtree_quic.node.reload import Reloader
 from plumtree_quic.observe.access import AccessProblem, RecurringProblems
 from plumtree_quic.observe.windows import WINDOW_S
 from plumtree_quic.security.policy import Policy
@@ -27,6 +28,7 @@ class AccessMonitor:
 
     _driver: Driver
     _key_client: KeyClient
+    _reloader: Reloader
     _subscriptions: Iterable[AnySubscription]
     problems: tuple[AccessProblem, ...] = ()
     recent_rejections: tuple[str, ...] = ()
@@ -121,9 +123,7 @@ class AccessMonitor:
         if origin is not None:
             member = self._driver.members.get(member_key(origin))
             digests = frozenset(() if member is None else (member.record.policy_digest,))
-        local = self._driver.members.get(member_key(self._driver.node_id))
-        assert local is not None
-        return AccessProblem(kind, str(topic), origin, local.record.policy_digest, digests)
+        return AccessProblem(kind, str(topic), origin, self._reloader.digest, digests)
 
     def _has_policy_changed(self, problem: AccessProblem) -> bool:
         """Whether either side has a new policy, which counts as a fix until the problem recurs."""

@@ -90,7 +90,7 @@ class NodeStatus:
 
     def __attrs_post_init__(self) -> None:
         self.access = AccessMonitor(
-            self._driver, self._delivery.key_client, self._delivery.subscriptions
+            self._driver, self._delivery.key_client, self._reloader, self._delivery.subscriptions
         )
 
     # --- inputs ---------------------------------------------------------------------------------

@@ -83,6 +83,16 @@ async def test_subscriber_or_map_that_loses_read_degrades_the_node(pair, reload,
 
 
 @virtual
+async def test_node_that_has_left_compares_its_current_digest(pair, reload):
+    async with pair() as (_, b):
+        subscription = b.subscribe("pay.eu")
+        await b.leave()
+        await reload("b", NO_READ)
+        assert not subscription.is_open
+        assert any("digest differs" in reason for reason in b.health().reasons)
+
+
+@virtual
 async def test_status_healthz_and_metrics_show_the_problem(pair, reload):
     async with pair() as (_, b):
         b.subscriber("pay.eu", ignore)
