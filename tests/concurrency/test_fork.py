@@ -9,10 +9,18 @@ import socket
 
 import pytest
 
-from plumtree_quic import Delegate, LocalProtocolError, MemoryStore, Node, SqliteStore, wire
+from plumtree_quic import (
+    Delegate,
+    LocalProtocolError,
+    MemoryStore,
+    Node,
+    PlumtreeConfig,
+    SqliteStore,
+    wire,
+)
 from tests.node.test_arguments import options
 from tests.rigs.forks import fork, idle_child, in_child
-from tests.rigs.nodes import running
+from tests.rigs.nodes import cluster, running
 from tests.rigs.waiting import WAIT_S
 
 HINT = "start a new node after fork"
@@ -91,6 +99,27 @@ async def test_node_keeps_working_after_its_children_exit(pki):
             in_child(lambda: None)
             await a.broadcast(b"%d" % number)
             assert (await asyncio.wait_for(anext(subscription), WAIT_S)).payload == b"%d" % number
+
+
+async def test_child_discards_the_parents_large_request_without_an_error(pki):
+    is_called = asyncio.Event()
+    may_reply = asyncio.Event()
+
+    async def reply_later(_request):
+        is_called.set()
+        await may_reply.wait()
+        return b"done"
+
+    payload = bytes(2 * wire.MAX_PAYLOAD_BYTES)
+    config = PlumtreeConfig.lan(max_message_size=len(payload))
+    async with cluster(pki, "ab", config) as (a, b):
+        b.handler("slow", reply_later)
+        request = asyncio.create_task(a.request(b.id, payload, handler="slow"))
+        await asyncio.wait_for(is_called.wait(), WAIT_S)
+        # The interpreter closes every pending coroutine when the child exits.
+        assert in_child(request.get_coro().close) == "None"
+        may_reply.set()
+        assert await request == b"done"
 
 
 async def test_child_keeps_its_exit_code_when_it_leaves_the_parents_block(pki):

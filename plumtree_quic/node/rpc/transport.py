@@ -55,6 +55,9 @@ class RpcTransport:
     Args:
         wait_while_joining: waits for a condition, but only while the node is joining.
         receive: handles loopback messages, which the node sends to itself.
+
+    Attributes:
+        channel: the driver's links. It is set at startup, and does not check that the node runs.
     """
 
     _state: NodeState
@@ -72,7 +75,7 @@ class RpcTransport:
 
     def check_running(self) -> None:
         """Raise NodeClosed, or the error that stopped the node, if it is not running."""
-        self._state.driver()  # raises if the node is not running
+        self._state.driver()
 
     def ready_link(self, target: NodeId) -> "LinkProtocol | _Loopback | None":
         """Return the link to `target` if `connect` would return immediately."""
@@ -218,7 +221,8 @@ class RpcTransport:
 
     def stop_sending(self, transfer: OutgoingTransfer) -> None:
         """Stop sending a large call or reply."""
-        if self._state.is_live():
+        with contextlib.suppress(PlumtreeError):  # the node has stopped, or this is a forked child
+            self.check_running()
             self.channel.cancel(transfer)
 
     async def send_large_reply(self, target: NodeId, seq: int, payload: bytes) -> None:
@@ -247,5 +251,6 @@ class RpcTransport:
 
     def release(self, transfer: IncomingTransfer) -> None:
         """Release a transfer's memory reservation and discard any pieces received."""
-        if self._state.is_live():
+        with contextlib.suppress(PlumtreeError):  # the node has stopped, or this is a forked child
+            self.check_running()
             self.channel.release(transfer)
