@@ -23,7 +23,7 @@ QUERY_GRACE_S = 0.1
 
 
 @attrs.define(eq=False, repr=False)
-class Coverage:
+class CoverageChecker:
     """Runs the coverage queries of a started driver."""
 
     _driver: "Driver"
@@ -41,7 +41,7 @@ class Coverage:
         """See `Receipt.covered`. Return how many members have confirmed, and which have not.
 
         `first_id` returns the first message's ID, whose epoch can change while the node is joining.
-        It raises once the node has stopped.
+        It must raise once the node has stopped, because nothing else ends the wait in that case.
         """
         driver = self._driver
         message_id = first_id()

@@ -32,7 +32,11 @@ class Streams:
         return () if known is None else known.epochs.keys()
 
     def start_positions(self, *, from_store: bool) -> list[tuple[MemberKey, int, int | None]]:
-        """Return the origin, epoch and sequence number at which a new ordered reader starts."""
+        """Return each origin, with the epoch and sequence number where an ordered reader starts.
+
+        A reader of the store starts at the oldest epoch, with None for the sequence number. Any
+        other reader starts at the next message, and origins with gaps are omitted.
+        """
         streams = self._driver.core.broadcasts.streams
         if from_store:
             # The store may hold a new epoch's bundle before the old epoch's last bundle.
@@ -109,7 +113,7 @@ class Streams:
         """Return an awaitable that completes once the write identified by `ticket` is durable."""
         return self._driver.persistence.when_durable(ticket)
 
-    def close(self) -> None:
+    def fail_store_waiters(self) -> None:
         """Fail the calls that still wait for the store, once it has closed."""
         self._driver.persistence.fail_waiters()
 

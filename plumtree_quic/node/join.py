@@ -47,7 +47,7 @@ class Joiner:
 
     _state: NodeState
     _status: NodeStatus
-    _dialer: Seeds
+    _seed_dialer: Seeds
     _seeds: Sequence[str]
     is_automatic: bool
     _started_at: float = attrs.field(factory=time.monotonic)
@@ -95,15 +95,15 @@ class Joiner:
     def progress(self, seeds: Collection[str] = ()) -> JoinProgress:
         """Return the state of the join, and of the dials to `seeds`."""
         self._state.driver()  # raises if the node is not running
-        return self._dialer.progress(seeds)
+        return self._seed_dialer.progress(seeds)
 
     def _dial(self, seeds: Collection[str]) -> list[str]:
         self._state.driver()  # raises if the node is not running
-        return self._dialer.dial(seeds, configured=self._seeds)
+        return self._seed_dialer.dial(seeds, configured=self._seeds)
 
     def dial_remembered(self, peers: Sequence[tuple[NodeId, Sequence[str]]]) -> None:
         """Also dial the members that this node knew before it restarted."""
-        self._dialer.dial_remembered(peers)
+        self._seed_dialer.dial_remembered(peers)
 
     def start(self) -> bool:
         """Start the automatic join, if any. On True, the caller must await `wait_for_seeds`."""

@@ -53,6 +53,7 @@ class Broadcaster:
         after_send: a test hook, awaited before a broadcast returns.
         reject_reason: why peers would reject this node's signatures, or "" if they would not.
         stall: tracks how long publishing has been blocked.
+        publisher: set by `start`. It does not check that the node is running.
     """
 
     _state: NodeState
