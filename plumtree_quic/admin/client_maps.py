@@ -61,7 +61,7 @@ async def write(node: Node, _number: int, fields: dict[str, Any], payload: bytes
 
 
 async def update(node: Node, _number: int, fields: dict[str, Any], payload: bytes) -> ClientFrame:
-    """Apply all of the entries in the payload or none, as "mode" says. See docs/clients.md."""
+    """Apply all of the entries in the payload or none, as "mode" says. See docs/wire.md."""
     copy = _copy_of(node, fields)
     mode = fields["mode"]
     timeout_s = check_timeout(fields.get("timeout", 10.0))

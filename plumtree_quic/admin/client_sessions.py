@@ -1,6 +1,6 @@
 """Serves local clients, such as `Client` and `AsyncClient`, over a Unix socket.
 
-The protocol is described in docs/clients.md. Each call has an "op" (its type) and a "number" (an
+The protocol is described in docs/wire.md. Each call has an "op" (its type) and a "number" (an
 ID, which the reply echoes). Each client has its own connection and bounded resources: the node
 stops reading from a client with MAX_CALLS calls in progress, and disconnects a client that does not
 read its messages. In log event names ("program.*"), "program" means a local client.

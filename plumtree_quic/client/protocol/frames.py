@@ -1,4 +1,4 @@
-"""Framing for the Unix socket between a node and its local clients (docs/clients.md).
+"""Framing for the Unix socket between a node and its local clients (docs/wire.md).
 
 A frame is a 4-byte big-endian length, a header of one line of JSON, and an optional binary body.
 """

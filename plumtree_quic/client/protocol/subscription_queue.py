@@ -23,7 +23,7 @@ OnGap = Callable[[], Awaitable[object]] | Callable[[], object]
 WINDOW_BYTES = 1 << 20
 """The flow-control window of a store-backed subscription: the most unread bytes in transit."""
 MESSAGE_OVERHEAD_BYTES = 100
-"""The bytes that each message uses of the window, on top of its payload (docs/clients.md)."""
+"""The bytes that each message uses of the window, on top of its payload (docs/wire.md)."""
 
 
 class SubscriptionQueue:
