@@ -19,7 +19,6 @@ from plumtree_quic import (
     Node,
     NoHandler,
     PlumtreeConfig,
-    Receipt,
     RemoteError,
     ReplyLost,
 )
@@ -28,6 +27,7 @@ from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.client.transport.connection import Connection
 from plumtree_quic.client.transport.driver import ClientDriver
 from plumtree_quic.config.patterns import Topic
+from plumtree_quic.driver.coverage import CoverageChecker
 from tests.rigs import inside, nodes
 from tests.rigs.clients import read, run, serving
 from tests.rigs.terminals import address_of, started
@@ -578,13 +578,14 @@ async def test_unawaited_acks_are_flushed_when_the_client_closes(pki, tmp_path):
 
 
 async def test_coverage_of_a_split_broadcast_many_takes_one_query(pki, tmp_path, monkeypatch):
-    queried, query = set(), Receipt._query
+    queried = set()
+    query = CoverageChecker.query
 
-    def record_query(receipt, first, last, *rest, **options):
+    def record_query(checker, epoch, first, last, *rest, **options):
         queried.add((first, last))
-        return query(receipt, first, last, *rest, **options)
+        return query(checker, epoch, first, last, *rest, **options)
 
-    monkeypatch.setattr(Receipt, "_query", record_query)
+    monkeypatch.setattr(CoverageChecker, "query", record_query)
     async with (
         serving(pki, tmp_path) as node,
         nodes.node(pki, "b", seeds=[node.address]),
