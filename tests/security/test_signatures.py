@@ -456,7 +456,9 @@ def test_noncanonical_ed25519_signature_is_rejected():
 
 def test_rsa_signature_must_have_modulus_length_and_be_below_it():
     one = IDENTITIES["rsa"]
-    signature = sign(one)
+    # About one signature in 200 starts with a zero byte. Without it, the number is the same.
+    signature = next(each for each in iter(lambda: sign(one), None) if each[0] == 0)
+    assert verify(one.public_key, one.signer.algorithm, PREFIX, b"header", b"body", signature)
     n = one.public_key.public_numbers().n
     for bad in (
         b"\0" + signature,
