@@ -20,6 +20,7 @@ import argparse
 import asyncio
 import contextvars
 import cProfile
+import datetime
 import gc
 import json
 import multiprocessing
@@ -30,6 +31,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import ClassVar
@@ -122,7 +124,8 @@ class Clock(selectors.DefaultSelector):
         super().__init__()
         self.now = 1_000.0
         self.turn = 0
-        self._wall = time.time()
+        # A whole minute, because anti-entropy rounds timestamps to minutes.
+        self._wall = time.time() // 60 * 60
 
     def select(self, timeout: float | None = None) -> list:
         self.turn += 1
@@ -130,6 +133,9 @@ class Clock(selectors.DefaultSelector):
         if not ready:
             self.now += timeout or 0.0
         return ready
+
+    def utc_now(self) -> datetime.datetime:
+        return datetime.datetime.fromtimestamp(self._wall + self.now, datetime.UTC)
 
     def install(self) -> None:
         """Replace the clocks of this process with the virtual one."""
@@ -246,6 +252,8 @@ def count(engine: str, cases: Sequence[Case]) -> dict[str, Counts]:
         return step()
 
     instance.UdpSocket = Socket
+    # `datetime.now` reads the real clock. On a slow machine, it would appear to jump.
+    lifecycle.Endpoint = partial(lifecycle.Endpoint, wall_clock=clock.utc_now)
     lifecycle._run_blocking = run_inline  # the virtual clock would not wait for a thread
     loop = asyncio.SelectorEventLoop(clock)
     with tempfile.TemporaryDirectory() as keys:

@@ -28,6 +28,25 @@ cert_cache.verify = lambda *signed: verify(*signed) and verify(*signed)
 Socket._arrive = arrive_and_wake_again
 print(json.dumps(count("aioquic", [Case(100, 50, 100.0)])))
 """
+# A machine so slow that minutes of real time pass between two readings of the real clock.
+SLOW_MACHINE = """
+import datetime, itertools, types
+from benchmarks import counts
+counts.WARM_UP_MESSAGES = 1
+install = counts.Clock.install
+
+def install_and_slow_down(clock):
+    install(clock)
+    from plumtree_quic.net import engine
+
+    minutes = itertools.count(step=2)
+    now = lambda zone: datetime.datetime.now(zone) + datetime.timedelta(minutes=next(minutes))
+    slow = types.SimpleNamespace(now=now)
+    engine.datetime = types.SimpleNamespace(datetime=slow, UTC=datetime.UTC)
+
+counts.Clock.install = install_and_slow_down
+counts.count("aioquic", [counts.Case(100, 1)])
+"""
 
 
 @pytest.mark.slow
@@ -55,6 +74,14 @@ def test_extra_signature_check_or_wakeup_is_detected():
     case = "aioquic, 100 B, 100 a second"
     assert f"{case}, reader: verified from 1 to 2 per message" in rose
     assert any(each.startswith(f"{case}, reader: turns from ") for each in rose)
+
+
+@pytest.mark.slow
+def test_nodes_do_not_see_real_time_pass():
+    """They would report a clock jump, and sign and spread new records."""
+    command = [sys.executable, "-c", SLOW_MACHINE]
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert "clock.jump" not in done.stderr
 
 
 def test_changed_count_is_reported_with_both_values():
