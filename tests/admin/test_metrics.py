@@ -1,6 +1,7 @@
 """The Prometheus metrics of a running node match what happened."""
 
 import asyncio
+import time
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -12,6 +13,7 @@ from plumtree_quic.admin.metrics import NodeMetrics, render
 from plumtree_quic.config import SyncConfig
 from plumtree_quic.net.rejections import REJECTION_REASONS
 from plumtree_quic.security.identity import Step
+from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs import inside
 from tests.rigs.nodes import cluster, joined, node
 from tests.rigs.pki import Pki
@@ -91,16 +93,22 @@ async def test_grafted_messages_are_counted_and_timed(pki):
     assert of_b["plumtree_lane_received_bytes_total", "sync"] > len(b"this is never pushed")
 
 
-async def test_ihave_batch_sizes_add_up_to_the_ihaves_sent(pki):
-    async with cluster(pki, "abc") as nodes:
-        # A single sender's tree leaves at least one lazy link.
-        for _ in range(20):
-            await nodes[0].broadcast(b"x")
-            await until(lambda: all(not each.stats()["announcements_owed"] for each in nodes))
-        await until(lambda: sum(scrape(each)["plumtree_ihave_sent_total",] for each in nodes) > 0)
-        for each in nodes:
-            values = scrape(each)
-            assert values["plumtree_ihave_batch_size_sum",] == values["plumtree_ihave_sent_total",]
+@pytest.mark.parametrize("pause_s", [0.0, 0.3])
+def test_ihave_batch_sizes_add_up_to_the_ihaves_sent(pki, pause_s):
+    async def publish():
+        async with cluster(pki, "abc") as nodes:
+            asyncio.get_running_loop().call_soon(time.sleep, pause_s)
+            # Bundles are pushed on every link until the first prunes arrive, which a pause delays.
+            # Only then does the tree leave a lazy link.
+            for _ in range(5):
+                await nodes[0].broadcast(b"x")
+                await asyncio.sleep(1)
+            return [scrape(each) for each in nodes]
+
+    scrapes = run_in_virtual_time(publish())
+    sent = [values["plumtree_ihave_sent_total",] for values in scrapes]
+    assert sum(sent) > 0
+    assert [values["plumtree_ihave_batch_size_sum",] for values in scrapes] == sent
 
 
 async def test_link_counters_survive_the_link(pki):

@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from plumtree_quic import ConfigError, JoinError, Node, NodeClosed
+from plumtree_quic import ConfigError, JoinError, Node, NodeClosed, testing
 from tests.rigs import inside
 from tests.rigs.nodes import cluster, node, quic
 
@@ -96,3 +96,24 @@ async def test_drain_returns_once_peers_have_all_accepted_messages(pki):
             while a.stats()["messages_delivered"] < 1 or c.stats()["messages_delivered"] < 301:
                 await asyncio.sleep(0.01)
         assert b.peer_count() == c.peer_count() == 2
+
+
+def test_drain_waits_for_a_slow_peer_but_not_for_idle_links():
+    async def drain():
+        async with testing.cluster(3) as net:
+            a, b, c = net
+            net.delay(0.05, c)
+
+            async def keep_sending():
+                while True:
+                    await a.send(c.id, b"chatter")
+                    await asyncio.sleep(0.01)
+
+            sender = asyncio.create_task(keep_sending())
+            await a.broadcast_many([b"x"] * 300)
+            await a.drain()
+            sender.cancel()
+            assert [peer.stats()["messages_delivered"] for peer in (b, c)] == [300, 300]
+            assert inside.drain(a).unacknowledged_peers() == [c.id]
+
+    testing.run_in_virtual_time(drain())

@@ -1,9 +1,11 @@
 """After a short restart, a node without a store receives exactly the messages that it missed."""
 
 import asyncio
+import time
 
 import pytest
 
+from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs import inside
 from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import cluster, collect, node
@@ -71,11 +73,40 @@ async def test_messages_broadcast_during_a_restart_arrive_once(pki, names, end, 
                 assert got == [*missed, b"after"]
 
 
-async def test_new_node_receives_nothing_from_before_it_joined(pki):
-    async with cluster(pki, "ac") as (a, _):
-        await (await a.broadcast(b"before")).covered()
-        async with node(pki, "b") as b, b.subscribe() as messages:
-            await b.join([a.address])
-            await until(lambda: inside.core(b).broadcasts.baseline.is_set)
-            await a.broadcast(b"after")
-            assert [each.payload for each in await collect(messages, 1)] == [b"after"]
+def has_baseline(member):
+    return inside.core(member).broadcasts.baseline.is_set
+
+
+async def received_by_new_node(pki, publisher):
+    """Return what a node receives if it joins between the messages "before" and "after"."""
+    await (await publisher.broadcast(b"before")).covered()
+    async with node(pki, "b") as b, b.subscribe() as messages:
+        await b.join([publisher.address])
+        await asyncio.sleep(10)  # anti-entropy finds anything that the baseline has left out
+        await publisher.broadcast(b"after")
+        received = []
+        while b"after" not in received:
+            received.append((await anext(messages)).payload)
+        return received
+
+
+def test_new_node_receives_nothing_from_before_it_joined(pki):
+    async def join():
+        async with cluster(pki, "ac") as (a, c):
+            await until(lambda: has_baseline(a) and has_baseline(c))
+            return await received_by_new_node(pki, a)
+
+    assert run_in_virtual_time(join()) == [b"after"]
+
+
+def test_new_node_receives_the_earlier_messages_of_a_node_that_is_still_joining(pki):
+    """A joiner cannot tell whether another one came first, so it skips none of its messages."""
+
+    async def join():
+        async with cluster(pki, "ac") as (a, c):
+            # The first two nodes of a cluster each wait for an established member. One gives up.
+            inside.core(c).broadcasts.baseline.finish(time.monotonic(), [])
+            assert not has_baseline(a)
+            return await received_by_new_node(pki, a)
+
+    assert run_in_virtual_time(join()) == [b"before", b"after"]
