@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from plumtree_quic import HealthStatus, PlumtreeConfig
+from plumtree_quic import HealthStatus, PlumtreeConfig, testing
 from plumtree_quic.driver.clocks import ClockJump
 from plumtree_quic.proto.effects import MemberFailed, MemberSuspected, Reconnect
 from plumtree_quic.proto.membership.local_health import MAX_SCORE
@@ -19,6 +19,27 @@ def jump(driver, slept_s, stepped_s):
     """Make the next clock check report a jump."""
     jumps = iter([ClockJump(slept_s, stepped_s)])
     driver._machine.clocks.check = lambda: next(jumps, None)
+
+
+def test_node_without_peers_still_publishes_after_a_clock_step():
+    async def main():
+        async with testing.cluster(1) as (node,):
+            own = node.subscribe(own=True)
+            await asyncio.sleep(10)
+            jumps = iter([ClockJump(0.0, 86_400.0)])
+
+            def check():
+                time.sleep(0.001)  # on a real machine, time passes during a turn
+                return next(jumps, None)
+
+            inside.driver(node)._machine.clocks.check = check
+            for payload in (b"its turn finds the step", b"after the step"):
+                await node.broadcast(payload)
+                assert (await anext(own)).payload == payload
+                await asyncio.sleep(1)
+            assert node.stats()["errors"] == 0
+
+    testing.run_in_virtual_time(main(), timeout=60)
 
 
 @pytest.mark.slow

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 
 DATES = {"not_before": utc(days=-10), "not_after": utc(days=10)}
 PROGRAM = """
-import asyncio, faulthandler, sys
+import asyncio, sys
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig, StorageConfig
 
 async def main():
@@ -33,12 +33,9 @@ async def main():
         own = node.subscribe(order="fifo", own=True)
         joining = asyncio.create_task(node.join([sys.argv[1]], timeout=None))
         while line := await asyncio.to_thread(sys.stdin.buffer.readline):
-            # If this hangs, show where each thread and this task are, before the test gives up.
-            faulthandler.dump_traceback_later(50)
-            async with asyncio.timeout(55):
-                await node.broadcast(line.strip())
-                print((await anext(own)).payload.decode(), flush=True)
-            faulthandler.cancel_dump_traceback_later()
+            await node.broadcast(line.strip())
+            print((await anext(own)).payload.decode(), flush=True)
+        assert node.stats()["errors"] == 0
 
 asyncio.run(main())
 """

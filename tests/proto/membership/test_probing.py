@@ -227,6 +227,21 @@ def test_late_timer_is_treated_as_a_stall():
     assert of(rig.run(rig.config.probe_timeout), MemberSuspected)
 
 
+@pytest.mark.parametrize("has_renewed_before", [False, True])
+def test_update_that_is_due_at_once_is_not_mistaken_for_a_stall(has_renewed_before):
+    rig = Rig()
+    if has_renewed_before:
+        rig.swim.renew_record(rig.now)
+    rig.run(10.0)
+    # The record is renewed in the middle of a turn, which goes on with the time at which it began.
+    rig.swim.renew_record(rig.now + 0.001)
+    rig.swim.refresh_timer(rig.now)
+    rig.now += 0.002
+    rig.flush()
+    assert (rig.swim.counters.late_ms, rig.swim.health.score) == (0, 0)
+    assert rig.swim.wake_at > rig.now
+
+
 def test_stall_extends_suspicions():
     rig = Rig("a", "b")
     rig.run(3.0, alive=("b",))
