@@ -137,7 +137,7 @@ class Watch:
     _tree: PatternTree[bool] = attrs.field(factory=PatternTree)
     _shown: dict[str, bytes] = attrs.field(factory=dict)
     # During a full listing, the shown keys that it has not contained yet.
-    _unconfirmed: set[str] = attrs.field(factory=set)
+    _unconfirmed: dict[str, None] = attrs.field(factory=dict)
 
     def __attrs_post_init__(self) -> None:
         self._tree.add(self._pattern, True)
@@ -146,9 +146,9 @@ class Watch:
         """Yield each changed key and its value, which is None if it was deleted."""
         self.cursor = changes.cursor
         if changes.is_reset:
-            self._unconfirmed = set(self._shown)
+            self._unconfirmed = dict.fromkeys(self._shown)
         for key, entry in changes.items:
-            self._unconfirmed.discard(key)
+            self._unconfirmed.pop(key, None)
             if entry.is_deleted:
                 if self._shown.pop(key, None) is not None:
                     yield key, None
@@ -161,5 +161,6 @@ class Watch:
                 self._shown[key] = entry.value
                 yield key, value
         while self._unconfirmed and not changes.has_more:
-            del self._shown[key := self._unconfirmed.pop()]
+            key, _ = self._unconfirmed.popitem()
+            del self._shown[key]
             yield key, None

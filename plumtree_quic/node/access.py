@@ -105,11 +105,11 @@ class AccessMonitor:
             self._member_digests = frozenset(each.record.policy_digest for each in others)
         self.problems = (
             *(self._problem("read", problem.topic) for problem in denied),
-            *(self._problem("wildcard", topic) for topic in lost if not self._may_read(topic)),
+            *(self._problem("wildcard", each) for each in sorted(lost) if not self._may_read(each)),
             *self._publishers.poll(now, self._has_policy_changed),
             *(
                 self._problem("key", topic, origin)
-                for origin, topic in failing
+                for origin, topic in sorted(failing)
                 if self._may_read(topic)
             ),
         )

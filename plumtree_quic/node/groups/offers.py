@@ -162,8 +162,10 @@ class Offers:
         self._lacks_named_keeper = self._keepers is not None and is_overdue
         for problem in () if was_lacking else self.problems():
             logger.warning("group %r %s", self._name, problem, extra={"event": "group.unkept"})
-        while self.publishers and (self._keepers is None or is_overdue):
-            self._check_publisher(self.publishers.pop())
+        if self._keepers is None or is_overdue:
+            for origin in sorted(self.publishers):
+                self._check_publisher(origin)
+            self.publishers.clear()
 
     def _check_publisher(self, origin: MemberKey) -> None:
         member = self._driver.members.get(origin)

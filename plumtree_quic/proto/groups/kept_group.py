@@ -134,7 +134,7 @@ class KeptGroup:
             self._has_swept = True
         if replicas.keys() == self.replicas.keys():
             return False
-        for process in self.replicas.keys() - replicas.keys():
+        for process in sorted(self.replicas.keys() - replicas.keys()):
             answer = self.replicas.pop(process).answer
             if answer is not None and not answer.is_leaving:
                 self.ledger.on_crash(process, answer.announced)

@@ -54,6 +54,6 @@ class AudienceUpdate:
                 for key, entry in self.deferred.pop(old)
                 if state.entries.get(key) == entry and state.attributions[key] == old
             ]
-        for key in keys:
+        for key in sorted(keys):
             state.set_audience(key, self._audience, now_us)
         return bool(keys)
