@@ -131,7 +131,7 @@ class SpanFactory:
 
     _tracer: Tracer
     node_id: str = ""
-    _clock: Callable[[], float] = time.monotonic
+    _clock: Callable[[], float] = lambda: time.monotonic()  # noqa: PLW0108 - tests patch it
     # A span and its context, in one tuple so that threads cannot see a mismatched pair.
     _cached: tuple[Span, bytes] = (trace.INVALID_SPAN, b"")
     _current_second: int = 0

@@ -50,7 +50,7 @@ class Joiner:
     _seed_dialer: Seeds
     _seeds: Sequence[str]
     is_automatic: bool
-    _started_at: float = attrs.field(factory=time.monotonic)
+    _started_at: float = attrs.field(factory=lambda: time.monotonic())  # noqa: PLW0108 - tests patch it
     _has_logged_seeds: bool = False
 
     async def join(self, seeds: Collection[str], timeout_s: float | None) -> int:

@@ -29,6 +29,9 @@ _T = TypeVar("_T")
 MAX_BUSY_ITERATIONS = 1_000_000
 # The virtual time that a canceled test gets to shut down its nodes.
 CLEANUP_TIMEOUT_S = 60.0
+# What `time.time()` returns when a test begins (June 2025). A node's epoch is its start time, and
+# hashes of it decide, for example, which replica of a group gets a message.
+DEFAULT_START_TIME = 1_750_000_000.0
 # An idle LAN.
 LAN_CONDITIONS = NetworkConditions(latency_s=(0.0002, 0.0008), jitter_s=0.0001)
 
@@ -94,8 +97,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     subprocess_exec = _unsupported("subprocess_exec")
     subprocess_shell = _unsupported("subprocess_shell")
 
-    def __init__(self, timeout_s: float) -> None:
+    def __init__(self, timeout_s: float, start_time: float) -> None:
         self.now = 1_000.0
+        self._wall_offset_s = start_time - self.now
         self.abort_reason = ""
         self._timeout_s = timeout_s
         self._deadline = self.now + timeout_s
@@ -111,6 +115,10 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         """Return the virtual time."""
         return self.now
+
+    def wall_time(self) -> float:
+        """Return the virtual Unix time."""
+        return self.now + self._wall_offset_s
 
     def advance(self, timeout: float | None) -> None:
         """Advance the clock by the time that the loop would have waited."""
@@ -148,10 +156,12 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def run_in_executor(  # type: ignore[override]
         self, executor: Executor | None, func: Callable[..., _T], *args: Any
     ) -> "asyncio.Future[_T]":
-        """Run `func` in a thread, with the clock stopped."""
+        """Run `func` in a thread, and block until it returns or waits for the loop."""
         job = Job(_job_label(func, args))
         run = partial(self.jobs.run, self, job, func)
-        return self.jobs.track(job, partial(super().run_in_executor, executor, run, *args))
+        future = self.jobs.track(job, partial(super().run_in_executor, executor, run, *args))
+        self.jobs.give_turn(job)
+        return future
 
     async def shutdown_default_executor(self, *timeout: Any) -> None:
         """Shut down the default executor, tracking the shutdown as a slow job."""
@@ -173,11 +183,15 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return handle
 
     def _call_for_job(self, job: Job, callback: Callable[..., object], *args: Any) -> None:
+        earlier_tasks = set(job.blocked_on)
         self._calling_job = job
         try:
             callback(*args)
         finally:
             self._calling_job = None
+        for task in job.blocked_on - earlier_tasks:
+            # This comes after the done callback that wakes the job's thread.
+            task.add_done_callback(lambda _: self.jobs.give_turn(job))
 
     def create_task(self, *args: Any, **kwargs: Any) -> asyncio.Task[Any]:
         """Create a task, and record the job that is blocked on it, if any."""
@@ -199,12 +213,17 @@ def _job_label(func: Callable[..., object], args: Sequence[object]) -> str:
 
 
 def run_in_virtual_time(
-    main: Coroutine[Any, Any, _T], *, seed: int = 0, timeout: float | None = 7200.0
+    main: Coroutine[Any, Any, _T],
+    *,
+    seed: int = 0,
+    timeout: float | None = 7200.0,
+    start_time: float = DEFAULT_START_TIME,
 ) -> _T:
     """Like `asyncio.run`, but on an event loop whose clock jumps ahead instead of waiting.
 
-    Two runs with the same seed are identical, except for the wall-clock time, the epochs (start
-    times) in node IDs, and the interleaving of concurrent threads.
+    Two runs with the same seed have the same events at the same times. Keys and nonces stay random.
+    Threads take turns, unless one needs more than 1 s of real time for its turn, or continues
+    without waiting for a call that it made to the loop.
 
     Every `Node` started in `main`, including those from `cluster`, uses a simulated network, which
     a `BlockingNode` cannot join. Instances of one identity each need their own `listen` address.
@@ -220,6 +239,8 @@ def run_in_virtual_time(
         seed: seeds the network, the nodes and the `random` module.
         timeout: the limit on total virtual time, in seconds. With None there is no limit, and a
             test that runs nodes may never finish.
+        start_time: what `time.time()` returns at first, by default a fixed date in June 2025. Pass
+            `time.time()` to start at the real date, and get a different run each time.
 
     Raises:
         TimedOut: `main` deadlocked or exceeded `timeout` (the traceback shows where), a thread ran
@@ -237,11 +258,13 @@ def run_in_virtual_time(
             )
         if not isinstance(seed, int):
             raise invalid_argument("seed", seed, "an integer")
+        if not isinstance(start_time, int | float) or not 0 < start_time < inf:
+            raise invalid_argument("start_time", start_time, "a Unix timestamp")
         timeout_s = check_timeout(timeout)
     except BaseException:
         main.close()
         raise
-    loop = VirtualLoop(inf if timeout_s is None else timeout_s)
+    loop = VirtualLoop(inf if timeout_s is None else timeout_s, start_time)
     random_state = random.getstate()
     random.seed(seed)
     try:
@@ -275,28 +298,30 @@ def _run(runner: asyncio.Runner, loop: VirtualLoop, main: Coroutine[Any, Any, _T
 @contextlib.contextmanager
 def _patch_time(loop: VirtualLoop) -> Iterator[None]:
     """Patch the `time` module to use the loop's clock in this thread and its executor jobs."""
-    # A whole number of seconds, so that rounding is the same in every run.
-    wall_offset_s = int(time.time()) - loop.now
     real_sleep = time.sleep
 
-    def patched_clock(real: Callable[[], _T], virtual: Callable[[], _T]) -> Callable[[], _T]:
-        return lambda: real() if thread_state.loop is None else virtual()
+    # These look up the thread's loop on each call. A module that is first imported during one test
+    # can keep them, and call them in another.
+    def patched_clock(
+        real: Callable[[], _T], virtual: Callable[[VirtualLoop], _T]
+    ) -> Callable[[], _T]:
+        return lambda: real() if thread_state.loop is None else virtual(thread_state.loop)
 
     def sleep_virtually(seconds: float) -> None:
         if thread_state.loop is None:
             real_sleep(seconds)
         elif thread_state.job is None:
             real_sleep(min(seconds, 0))  # raises for an invalid duration
-            loop.now += seconds
+            thread_state.loop.now += seconds
         else:
-            asyncio.run_coroutine_threadsafe(asyncio.sleep(seconds), loop).result()
+            asyncio.run_coroutine_threadsafe(asyncio.sleep(seconds), thread_state.loop).result()
 
     replacements: dict[str, Any] = {
-        "monotonic": patched_clock(time.monotonic, loop.time),
-        "monotonic_ns": patched_clock(time.monotonic_ns, lambda: int(loop.now * 1e9)),
-        "perf_counter": patched_clock(time.perf_counter, loop.time),
-        "time": patched_clock(time.time, lambda: loop.now + wall_offset_s),
-        "time_ns": patched_clock(time.time_ns, lambda: int((loop.now + wall_offset_s) * 1e9)),
+        "monotonic": patched_clock(time.monotonic, VirtualLoop.time),
+        "monotonic_ns": patched_clock(time.monotonic_ns, lambda loop: int(loop.now * 1e9)),
+        "perf_counter": patched_clock(time.perf_counter, VirtualLoop.time),
+        "time": patched_clock(time.time, VirtualLoop.wall_time),
+        "time_ns": patched_clock(time.time_ns, lambda loop: int(loop.wall_time() * 1e9)),
         "sleep": sleep_virtually,
     }
     originals = {name: getattr(time, name) for name in replacements}

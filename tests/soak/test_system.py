@@ -1,10 +1,6 @@
 """The scenarios and a few seeds of `scripts/soak system`; see tests/soak/system/."""
 
 import asyncio
-import os
-import subprocess
-import sys
-from pathlib import Path
 
 import attrs
 import pytest
@@ -67,12 +63,12 @@ def test_scenario_keeps_every_invariant(name, seed):
     "seed", rest_slow([8, 39, 3, 6, 7, 11, 13, 15, 19, 29, 40, 57, 134], quick=2)
 )
 def test_seed_keeps_every_invariant(seed):
-    assert_passed(run(make_plan(seed, without=["durable"])))
+    assert_passed(run(make_plan(seed, without=["durable", "threads"])))
 
 
 @pytest.mark.parametrize("seed", rest_slow([8, 39, 129, 2, 12, 40, 56, 74], quick=3))
 def test_durable_seed_keeps_every_invariant(seed):
-    outcome = run(make_plan(seed, ["durable"]))
+    outcome = run(make_plan(seed, ["durable"], without=["threads"]))
     assert_passed(outcome)
     assert outcome.counts["blackouts"]
 
@@ -124,22 +120,6 @@ def test_durability_leaves_the_rest_of_a_plan_as_it_is():
         plan = make_plan(seed)
         rest = attrs.evolve(plan, features=plan.features - DURABLE_FEATURES.keys())
         assert rest == make_plan(seed, without=["durable"])
-
-
-@pytest.mark.slow
-def test_seed_gives_the_same_run_with_any_hash_seed():
-    def fingerprint(hash_seed):
-        program = (
-            "from tests.soak.system import plan, run; print(run.run(plan.make_plan(3)).fingerprint)"
-        )
-        return subprocess.check_output(
-            [sys.executable, "-c", program],
-            cwd=Path(__file__).parents[2],
-            env=os.environ | {"PYTHONHASHSEED": hash_seed},
-            stderr=subprocess.DEVNULL,
-        )
-
-    assert fingerprint("1") == fingerprint("2")
 
 
 # --- faults in the product are noticed ------------------------------------------------------------

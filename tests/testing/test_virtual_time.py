@@ -19,6 +19,7 @@ from plumtree_quic import (
     StorageConfig,
     TimedOut,
 )
+from plumtree_quic.node.join import UNRESPONSIVE_SEEDS_WARNING_S
 from plumtree_quic.testing import cluster, fake_nodes, run_in_virtual_time
 from tests.rigs import inside
 
@@ -106,6 +107,104 @@ def test_same_seed_reproduces_a_run_with_threaded_callbacks():
     assert len(first) == 60
     for _ in range(2):
         assert run_in_virtual_time(observe_threads(), seed=1) == first
+
+
+def test_wall_clock_starts_at_the_same_date_in_every_run(monkeypatch):
+    async def clocks():
+        async with cluster(1) as (node,):
+            return time.time(), inside.driver(node).epoch
+
+    first = run_in_virtual_time(clocks())
+    monkeypatch.setattr(time, "time", lambda: 4e9)
+    assert run_in_virtual_time(clocks()) == first
+    assert run_in_virtual_time(clocks(), start_time=2e9)[0] == pytest.approx(2e9, abs=10)
+
+
+@pytest.mark.parametrize("start_time", [None, "now", -1.0, float("nan"), float("inf")])
+def test_invalid_start_time_is_rejected(start_time):
+    with pytest.raises(ConfigError, match="start_time"):
+        run_in_virtual_time(asyncio.sleep(0), start_time=start_time)
+
+
+def test_clock_that_was_imported_in_one_run_works_in_the_next():
+    async def import_clock():
+        return time.monotonic
+
+    async def measure(clock):
+        started_at = clock()
+        await asyncio.sleep(5)
+        return clock() - started_at
+
+    clock = run_in_virtual_time(import_clock())
+    assert run_in_virtual_time(measure(clock)) == pytest.approx(5, abs=0.01)
+
+
+def test_unresponsive_seed_is_reported_after_a_virtual_delay(caplog):
+    async def scenario():
+        async with cluster(1) as net:
+            env = net.env("shop")
+            env["PLUMTREE_SEEDS"] += ",127.0.0.1:1"
+            async with Node.from_env(env, join=True):
+                await asyncio.sleep(UNRESPONSIVE_SEEDS_WARNING_S - 1)
+                assert "no response from" not in caplog.text
+                await asyncio.sleep(3)
+                assert "no response from 1 of 2 seeds" in caplog.text
+
+    run_in_virtual_time(scenario())
+
+
+def compute(real_s):
+    """Take real time, which `time.sleep` would not."""
+    threading.Event().wait(real_s)
+
+
+def test_threads_take_turns_whatever_their_speed():
+    steps = []
+
+    def work(name, real_s):
+        for step in "12":
+            compute(real_s)
+            steps.append(name + step)
+            time.sleep(0)
+
+    async def scenario():
+        await asyncio.gather(asyncio.to_thread(work, "a", 0.02), asyncio.to_thread(work, "b", 0))
+
+    run_in_virtual_time(scenario())
+    assert steps == ["a1", "b1", "a2", "b2"]
+
+
+def test_callbacks_of_a_thread_arrive_at_the_same_times_whatever_its_speed():
+    async def scenario(real_s):
+        loop = asyncio.get_running_loop()
+        times = []
+
+        def work():
+            for _ in range(3):
+                loop.call_soon_threadsafe(lambda: times.append(len(iterations)))
+                compute(real_s)
+
+        def count_iterations():
+            iterations.append(None)
+            if len(times) < 3:
+                loop.call_soon(count_iterations)
+
+        iterations = []
+        count_iterations()
+        await asyncio.to_thread(work)
+        return times
+
+    assert run_in_virtual_time(scenario(0.01)) == run_in_virtual_time(scenario(0))
+
+
+def test_threads_that_wait_for_each_other_run_together(monkeypatch):
+    monkeypatch.setattr("plumtree_quic.testing.executor_jobs.SLOW_AFTER_S", 0.01)
+    barrier = threading.Barrier(3)
+
+    async def scenario():
+        return await asyncio.gather(*(asyncio.to_thread(barrier.wait, 60) for _ in range(3)))
+
+    assert sorted(run_in_virtual_time(scenario())) == [0, 1, 2]
 
 
 def test_writing_the_peers_file_takes_no_virtual_time(tmp_path):
@@ -280,7 +379,7 @@ def test_real_clocks_are_restored_afterwards():
         await asyncio.sleep(7000)
         return time.time()
 
-    later = run_in_virtual_time(sleep())
+    later = run_in_virtual_time(sleep(), start_time=time.time())
     now = datetime.datetime.now().timestamp()
     assert later - now > 6000
     assert abs(time.time() - now) < 1000

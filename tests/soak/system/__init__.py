@@ -4,7 +4,7 @@ A seed selects a combination of features (plan.py). The run starts nodes (deploy
 disk.py) under policies (policies.py), gives them work (workload.py, maps.py) and injects faults
 (faults.py, blackouts.py, pauses.py, renewal.py), or follows a script (scenarios.py). Everything
 that happens is recorded (history.py, secrecy.py), and checked against the promises of the manual
-(checks.py, losses.py, keepers.py).
+(checks.py, losses.py, keepers.py). A seed determines the whole run (trace.py).
 
 To add a feature, list it in `plan.FEATURES`, and act on `"name" in plan` where it matters.
 """

@@ -30,6 +30,7 @@ class Recorder(Delegate):
         self._process = process
 
     def on_deliver(self, message):
+        self._deployment.trace.add_event(f"{self._process.name} delivers {message.id}")
         if "number" not in message.headers:
             return
         number = int(message.headers["number"])
@@ -41,6 +42,7 @@ class Recorder(Delegate):
             self._process.arrivals.setdefault(number, self._deployment.now())
 
     def on_loss(self, loss):
+        self._deployment.trace.add_event(f"{self._process.name} reports {loss}")
         is_running = self._process in self._deployment.nodes
         if loss.is_final and is_running and self._process.role != "spy":
             self._process.losses.append((self._deployment.now(), loss.reason, loss.count))
@@ -57,8 +59,9 @@ class Deployment:
             its node. The last are also called for the nodes that outlive the run.
     """
 
-    def __init__(self, history, net, directory):
+    def __init__(self, history, trace, net, directory):
         self.history = history
+        self.trace = trace
         self.plan = history.plan
         self.net = net
         self.directory = directory
@@ -89,6 +92,7 @@ class Deployment:
 
     def log(self, text):
         self.history.timeline.append((self.now(), text))
+        self.trace.add_event(text)
 
     def spawn(self, coroutine):
         """Run a task until the run ends. `close` raises its exception."""
@@ -258,6 +262,7 @@ class Deployment:
         for inspect in self.before_end:
             inspect(process, self.nodes[process])
         counters = inside.driver(self.nodes[process]).counters  # a closed node has no `stats()`
+        self.trace.add_event(f"{process.name} ends with {attrs.asdict(counters)}")
         self.history.counts["key refusals"] += counters.topic_keys_refused
         self.history.counts["relayed grants"] += counters.topic_keys_relayed
         if counters.errors:

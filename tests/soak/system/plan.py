@@ -29,6 +29,11 @@ class Feature:
 
 DISRUPTIONS = ("crashes", "partitions", "outages", "pauses", "relapses")
 FEATURES = {
+    "threads": Feature(
+        0.25,
+        "a subscriber and handlers that run in threads",
+        excludes=("pauses", "relapses"),  # a pause cannot freeze a thread
+    ),
     "groups": Feature(0.75, "a queue group"),
     "keys": Feature(0.6, "ordering keys that several publishers share"),
     "fifo": Feature(0.5, "FIFO order", needs=("keys",)),

@@ -1,17 +1,15 @@
 """Runs one plan in virtual time, and checks its history."""
 
 import asyncio
-import hashlib
 import tempfile
-import time
 import traceback
 from collections import Counter
 from pathlib import Path
-from unittest import mock
 
 import attrs
 
 from plumtree_quic.testing import cluster, run_in_virtual_time
+from plumtree_quic.testing.virtual_time import DEFAULT_START_TIME
 from tests.soak.system import checks, losses, renewal
 from tests.soak.system.blackouts import Blackouts
 from tests.soak.system.deployment import Deployment
@@ -21,6 +19,7 @@ from tests.soak.system.maps import maps_of
 from tests.soak.system.plan import ARCHIVE, Plan
 from tests.soak.system.secrecy import Secrecy
 from tests.soak.system.sites import HUB
+from tests.soak.system.trace import Trace
 from tests.soak.system.workload import Workload
 
 # The run ends once no message has been handled for this long, even if some are missing. It covers
@@ -28,13 +27,11 @@ from tests.soak.system.workload import Workload
 PATIENCE_S = 300.0
 # Time for duplicates to show after the last message was handled.
 LINGER_S = 5.0
-# Epochs come from the wall clock and are hashed, so every run starts at the same time.
-WALL_CLOCK = 1_750_000_000.0
 
 
 @attrs.frozen
 class Outcome:
-    """The result of a run. Two runs with the same `fingerprint` made the same calls."""
+    """The result of a run. Two runs with the same `fingerprint` had the same `Trace`."""
 
     plan: Plan
     violations: list[tuple[str, str]]
@@ -51,10 +48,10 @@ class Outcome:
 class System:
     """The parts of one run, as a script uses them."""
 
-    def __init__(self, history, net, directory):
+    def __init__(self, history, trace, net, directory):
         self.history = history
         self.plan = history.plan
-        self.deployment = Deployment(history, net, directory)
+        self.deployment = Deployment(history, trace, net, directory)
         self.workload = Workload(self.deployment)
         self.secrecy = Secrecy(self.deployment) if "private" in self.plan else None
         self.maps = maps_of(self.deployment)
@@ -150,17 +147,16 @@ async def random_script(system):
             await system.blackouts.end(blackout)
 
 
-def run(plan, script=random_script):
+def run(plan, script=random_script, on_trace_line=None):
     """Run a plan, and return its `Outcome`."""
     history = History(plan)
+    trace = Trace(plan, on_trace_line)
     violations = []
-
-    def wall_clock():
-        return renewal.WALL_CLOCK if "renewal" in plan else WALL_CLOCK
+    start_time = renewal.WALL_CLOCK if "renewal" in plan else DEFAULT_START_TIME
 
     async def main(directory):
         async with cluster(0) as net:
-            system = System(history, net, directory)
+            system = System(history, trace, net, directory)
             try:
                 await system.start()
                 await script(system)
@@ -170,15 +166,17 @@ def run(plan, script=random_script):
             finally:
                 await system.deployment.close()
 
-    with (
-        tempfile.TemporaryDirectory() as directory,
-        mock.patch.object(time, "time", wall_clock),
-    ):
+    with tempfile.TemporaryDirectory() as directory, trace.recording_frames():
         try:
-            run_in_virtual_time(main(Path(directory)), seed=plan.seed, timeout=6 * 3_600.0)
+            run_in_virtual_time(
+                main(Path(directory)), seed=plan.seed, timeout=6 * 3_600.0, start_time=start_time
+            )
         except Exception as error:
             violations.append(("the run ends", "".join(traceback.format_exception(error))))
-    return Outcome(plan, violations, history.timeline, count(history), fingerprint(history))
+    for consumer in history.consumers():
+        for call in history.all_calls(consumer):
+            trace.add(f"call for message {call.sent.number}: {call}")
+    return Outcome(plan, violations, history.timeline, count(history), trace.fingerprint)
 
 
 def count(history):
@@ -192,10 +190,3 @@ def count(history):
     for calls in history.calls[GROUP].values():
         counts["repeated"] += max(0, sum(map(history.is_final, calls)) - 1)
     return counts
-
-
-def fingerprint(history):
-    lines = [f"{at:.6f} {text}" for at, text in history.timeline]
-    for consumer in history.consumers():
-        lines += [f"{call.sent.number} {call}" for call in history.all_calls(consumer)]
-    return hashlib.sha256("\n".join(lines).encode()).hexdigest()[:12]

@@ -8,6 +8,7 @@
 
 import asyncio
 import contextlib
+import time
 from collections import OrderedDict
 from functools import partial
 from math import inf
@@ -200,11 +201,12 @@ class Workload:
             options["ack"] = "manual" if "acks" in plan else "auto"
             node.subscriber(ORDERS, handle, concurrency=10, **options)
         elif process.role == "witness":
-            node.subscriber(None, partial(self._witness, process), on_gap=options["on_gap"])
+            witness = self._record if "threads" in plan else self._witness
+            node.subscriber(None, partial(witness, process), on_gap=options["on_gap"])
         elif process.role == "spy":
             node.subscriber(None, partial(self._witness, process))
         if "rpc" in plan and serves_requests(plan, process):
-            node.handler("quote", self._quote)
+            node.handler("quote", self._quote_in_thread if "threads" in plan else self._quote)
 
     def _subscribe(self, process, node):
         if process.name != "reader-1":
@@ -253,6 +255,9 @@ class Workload:
             await self._acknowledge(call, item)
 
     async def _witness(self, process, message):
+        self._record(process, message)
+
+    def _record(self, process, message):
         if message.topic == DEAD_LETTERS:
             self._on_dead_letter(process, message)
         elif "number" in message.headers:
@@ -320,4 +325,9 @@ class Workload:
     async def _quote(self, request):
         self._history.requests[int(request.payload)].runs += 1
         await asyncio.sleep(self._rng.uniform(0.0, 0.5))
+        return b"quote " + request.payload
+
+    def _quote_in_thread(self, request):
+        self._history.requests[int(request.payload)].runs += 1
+        time.sleep(self._rng.uniform(0.0, 0.5))
         return b"quote " + request.payload
