@@ -10,12 +10,13 @@ from pathlib import Path
 
 import pytest
 
+from tests.rigs.marks import rest_slow
 from tests.soak.system.plan import LARGE_BYTES, Plan, with_needs
 from tests.soak.system.run import run
 
 FEATURES = "durable receipts fifo acks retries dead_letters maps rpc threads"
 # The trace includes the contents of frames only if no topic is private.
-VARIANTS = {"public": FEATURES, "private": f"{FEATURES} private_maps"}
+VARIANTS = {"private": f"{FEATURES} private_maps", "public": FEATURES}
 
 
 async def script(system):
@@ -44,7 +45,7 @@ def trace_of(variant):
     return lines
 
 
-@pytest.mark.parametrize("variant", VARIANTS)
+@pytest.mark.parametrize("variant", rest_slow(VARIANTS))
 def test_seed_gives_the_same_trace_in_another_process(variant):
     hash_seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
     output = subprocess.check_output(
