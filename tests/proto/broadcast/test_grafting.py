@@ -18,7 +18,7 @@ from plumtree_quic.messages.broadcast import (
     IHave,
     Repair,
 )
-from plumtree_quic.proto.broadcast.grafting import MAX_QUEUED_S
+from plumtree_quic.proto.broadcast.grafting import MAX_LAG_FACTOR, MAX_QUEUED_S
 from plumtree_quic.proto.broadcast.plumtree import OVERLOAD_S
 from plumtree_quic.proto.effects import GraftFailed, GraftSent
 from tests.rigs.broadcast import bundle, key
@@ -148,6 +148,35 @@ def test_overloaded_node_does_not_repeat_a_graft_before_a_slow_link_can_have_ans
     me.receive(P[2], ihave(2), 1.0)
     assert grafts(me.advance(1.699)) == []
     assert [peer for peer, *_ in grafts(me.advance(1.7))] == [P[2]]
+
+
+def test_stalled_node_gives_the_parent_another_timeout():
+    me = up()
+    grow(me)
+    me.receive(P[1], ihave(2), 1.0)
+    me.on_stall(1.5)
+    assert grafts(me.advance(1.5 + LAN.graft_timeout - 0.001)) == []
+    assert grafts(me.advance(1.5 + LAN.graft_timeout)) == [(P[1], ((2, 2),), True)]
+
+
+def test_stalled_node_gives_an_outstanding_graft_another_timeout():
+    me = up()
+    me.receive(P[1], ihave(2), 1.0)
+    me.receive(P[2], ihave(2), 1.0)
+    me.on_stall(1.5)
+    assert grafts(me.advance(1.5 + LAN.graft_timeout - 0.001)) == []
+    assert [peer for peer, *_ in grafts(me.advance(1.5 + LAN.graft_timeout))] == [P[2]]
+
+
+def test_node_that_stalls_in_every_turn_still_grafts():
+    me = up()
+    grow(me)
+    me.receive(P[1], ihave(2), 1.0)
+    has_grafted = []
+    for now in (1.25, 1.5, 1.75, 1.0 + MAX_LAG_FACTOR * LAN.graft_timeout):
+        me.on_stall(now)
+        has_grafted.append(bool(grafts(me.advance(now))))
+    assert has_grafted == [False, False, False, True]
 
 
 def test_ihave_from_the_parent_is_grafted_immediately():
