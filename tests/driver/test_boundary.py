@@ -5,11 +5,17 @@ Handing `driver.publisher` to the broadcaster is a single path, so a second limi
 every attribute that is used on the driver or on any of its components, however that was obtained.
 """
 
+import json
+import subprocess
+import sys
+from pathlib import Path
+
 import pytest
 
-from tests.rigs.attribute_paths import UNTYPED, analyze, find_operations, find_paths
-
 pytestmark = pytest.mark.slow  # mypy checks most of the package
+
+SURVEY = Path(__file__).parents[1] / "rigs" / "attribute_paths.py"
+UNTYPED = "<untyped>"  # how the survey ends a path that it cannot follow
 
 PACKAGES = ("plumtree_quic.node", "plumtree_quic.admin")
 MAX_PATHS = 40
@@ -69,18 +75,23 @@ VIOLATIONS = {
 }
 
 
-@pytest.fixture(scope="module")
-def checked():
-    extra_modules = {f"bad_{name}": PREAMBLE + source for name, (source, _) in VIOLATIONS.items()}
-    return analyze(PACKAGES, extra_modules)
+def survey():
+    arguments = {
+        "packages": PACKAGES,
+        "extra_modules": {
+            f"bad_{name}": PREAMBLE + source for name, (source, _) in VIOLATIONS.items()
+        },
+        "data_classes": DATA_CLASSES.split(),
+    }
+    output = subprocess.check_output(
+        [sys.executable, "-P", SURVEY], input=json.dumps(arguments).encode()
+    )
+    return json.loads(output)
 
 
-def problems(checked, *extra_modules):
-    modules = [*(name for name in checked.files if name.startswith(PACKAGES)), *extra_modules]
-    paths = find_paths(checked, modules)
-    operations = find_operations(checked, modules, DATA_CLASSES.split())
+def problems(paths, operations):
     found = []
-    for path, places in (*paths.items(), *operations.items()):
+    for path, places in (*paths, *operations):
         name = ".".join(path)
         if UNTYPED in path:
             found.append(f"{name} cannot be checked: {places}")
@@ -89,20 +100,22 @@ def problems(checked, *extra_modules):
         elif path[0] in INTERNALS:
             found.append(f"{name} is internal: {places}")
     if len(paths) > MAX_PATHS:
-        found.append(f"more than {MAX_PATHS} paths: {sorted(map('.'.join, paths))}")
+        found.append(f"more than {MAX_PATHS} paths: {names_of(paths)}")
     if len(operations) > MAX_OPERATIONS:
-        found.append(f"more than {MAX_OPERATIONS} operations: {sorted(map('.'.join, operations))}")
+        found.append(f"more than {MAX_OPERATIONS} operations: {names_of(operations)}")
     return found
 
 
-def test_node_and_admin_stay_within_the_interface(checked):
+def names_of(uses):
+    return sorted(".".join(path) for path, _ in uses)
+
+
+def test_node_and_admin_stay_within_the_interface_and_violations_are_detected():
+    """This is a single test, because each worker would run a shared fixture again."""
+    result = survey()
     # A type error could hide an access.
-    assert [error for error in checked.errors if ": error:" in error] == []
-    assert problems(checked) == []
-
-
-@pytest.mark.parametrize("name", VIOLATIONS)
-def test_violation_is_detected(checked, name):
-    expected = VIOLATIONS[name][1]
-    found = problems(checked, f"bad_{name}")
-    assert any(problem.startswith(expected) for problem in found), found
+    assert result["errors"] == []
+    assert problems(**result["alone"]) == []
+    for name, (_, expected) in VIOLATIONS.items():
+        found = problems(**result["with"][f"bad_{name}"])
+        assert any(problem.startswith(expected) for problem in found), (name, found)

@@ -1,5 +1,14 @@
-"""Finds out how modules use `Driver`, from the types that mypy infers."""
+"""Finds out how modules use `Driver`, from the types that mypy infers.
 
+This is a program: it reads the arguments of `survey` from stdin and prints the result, both as
+JSON. Do not run mypy in a test's own process. It retunes the garbage collector and leaves millions
+of objects behind, so that every later full collection takes seconds.
+"""
+
+import functools
+import gc
+import json
+import sys
 from collections import defaultdict
 from pathlib import Path
 
@@ -13,6 +22,12 @@ DRIVER_CONTEXT = "plumtree_quic.driver.context.DriverContext"
 # These would hide an access from the type checker.
 REFLECTION = ("getattr", "setattr", "hasattr", "vars", "cast", "asdict")
 UNTYPED = "<untyped>"
+# Only the declarations of these packages matter, so mypy can skip their function bodies.
+DEPENDENCIES = (
+    "plumtree_quic aiohttp aioquic cryptography multidict opentelemetry prometheus_client yarl"
+)
+# These are large, and no value of their types can lead to the driver.
+UNRELATED = "idna pydantic rich"
 
 
 def analyze(packages, extra_modules):
@@ -30,6 +45,13 @@ def analyze(packages, extra_modules):
     options.export_types = True
     options.check_untyped_defs = True
     options.ignore_missing_imports = True
+    per_module = options.per_module_options
+    for package in DEPENDENCIES.split():
+        per_module[f"{package}.*"] = {"ignore_errors": True, "preserve_asts": False}
+    for package in UNRELATED.split():
+        per_module[f"{package}.*"] = {"follow_imports": "skip"}
+    for package in packages:
+        per_module[f"{package}.*"] = {"ignore_errors": False, "preserve_asts": True}
     return build.build(sources, options)
 
 
@@ -64,12 +86,18 @@ def _is_reflection(expression):
     return is_call and getattr(expression.callee, "name", "") in REFLECTION
 
 
-def _expressions(result, modules):
+@functools.cache
+def _accesses_in(tree):
+    """Return a module's attribute accesses and uses of reflection, each with its place."""
     return [
-        (f"{module}:{expression.line}", expression)
-        for module in modules
-        for expression in get_subexpressions(result.files[module])
+        (f"{tree.fullname}:{expression.line}", expression)
+        for expression in get_subexpressions(tree)
+        if isinstance(expression, nodes.MemberExpr) or _is_reflection(expression)
     ]
+
+
+def _expressions(result, modules):
+    return [each for module in modules for each in _accesses_in(result.files[module])]
 
 
 def find_paths(result, modules):
@@ -142,3 +170,28 @@ def find_operations(result, modules, data_classes):
     # `driver.a.b` is one path, not two.
     prefixes = {path[:length] for path in places for length in range(1, len(path))}
     return {path: sorted(found) for path, found in places.items() if path not in prefixes}
+
+
+def survey(packages, extra_modules, data_classes):
+    """Return the type errors, and the uses in `packages`: alone, and with each extra module."""
+    result = analyze(packages, extra_modules)
+    own_modules = [name for name in result.files if name.startswith(tuple(packages))]
+
+    def uses(*extra):
+        modules = [*own_modules, *extra]
+        return {
+            "paths": list(find_paths(result, modules).items()),
+            "operations": list(find_operations(result, modules, data_classes).items()),
+        }
+
+    return {
+        "errors": [error for error in result.errors if ": error:" in error],
+        "alone": uses(),
+        "with": {name: uses(name) for name in extra_modules},
+    }
+
+
+if __name__ == "__main__":
+    print(json.dumps(survey(**json.load(sys.stdin))))
+    # Collecting mypy's objects at exit would take seconds.
+    gc.freeze()
