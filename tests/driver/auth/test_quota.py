@@ -2,12 +2,14 @@
 
 import asyncio
 import functools
+from math import inf
 
 import pytest
 
 from plumtree_quic import PlumtreeConfig
 from plumtree_quic.driver.auth.quota import LIMITS
 from plumtree_quic.messages.direct import Direct
+from plumtree_quic.messages.link import Lane
 from plumtree_quic.messages.membership import BucketHashes, StateUpdates
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.proto.effects import Strike
@@ -23,8 +25,10 @@ async def test_peer_over_its_quota_is_throttled_demoted_and_disconnected(
     """A member keeps exceeding a frame quota. The excess is dropped; the member is demoted from
     parent after 5 s and disconnected after 15 s. Other peers are unaffected.
     """
-    monkeypatch.setattr("plumtree_quic.driver.auth.quota.DEMOTE_AFTER_S", 0.5)
-    monkeypatch.setattr("plumtree_quic.driver.auth.quota.DISCONNECT_AFTER_S", 1.0)
+    # Each step is enabled once the previous one is seen, so that a pause cannot skip or repeat one.
+    # test_quota_rules.py checks their timing.
+    for name in ("DEMOTE_AFTER_S", "DISCONNECT_AFTER_S", "RESET_AFTER_S"):
+        monkeypatch.setattr(f"plumtree_quic.driver.auth.quota.{name}", inf)
     watch, log = RecordingDelegate(), tmp_path / "security.jsonl"
     async with running(
         node(pki, "a", delegate=watch, security_log=log), node(pki, "b"), node(pki, "evil")
@@ -34,23 +38,24 @@ async def test_peer_over_its_quota_is_throttled_demoted_and_disconnected(
         await until(lambda: a.stats()["messages_delivered"] == 1)
 
         async def flood():
-            while True:
-                link = inside.link(evil, a.id)
-                if link is None:
-                    return
-                for _ in range(100):
+            while (link := inside.link(evil, a.id)) is not None:
+                # Without regard for credit, evil would close the link over its own send backlog.
+                while link.send_capacity(Lane.SYNC) > 0:
                     link.send(BucketHashes(bytes(2_048)))
                 inside.turn(evil)
                 await asyncio.sleep(0.01)
 
         flooding = asyncio.ensure_future(flood())
+        await until(lambda: a.stats()["frames_throttled"] > 100)
+        monkeypatch.setattr("plumtree_quic.driver.auth.quota.DEMOTE_AFTER_S", 0.0)
+        await until(lambda: watch.of("quota.demoted"))
+        monkeypatch.setattr("plumtree_quic.driver.auth.quota.DISCONNECT_AFTER_S", 0.0)
         await until(lambda: watch.of("quota.cut"))
         flooding.cancel()
         assert watch.of("quota.throttled")[0]["what"] == "BucketHashes frames"
         assert len(watch.of("quota.demoted")) == len(watch.of("quota.cut")) == 1
         assert {each["peer"] for kind, each in watch.events if "quota" in kind} == {evil.id}
         stats = a.stats()
-        assert stats["frames_throttled"] > 0
         assert (stats["peers_demoted"], stats["peers_cut"]) == (1, 1)
         # Each step is logged once per interval, not once per frame.
         assert 3 <= len(log.read_text().splitlines()) <= 10
@@ -69,10 +74,12 @@ async def test_quotas_do_not_throttle_honest_traffic(pki):
 
 
 @pytest.mark.threat("member")
-async def test_reconnecting_does_not_reset_quotas_or_strikes(pki):
+async def test_reconnecting_does_not_reset_quotas_or_strikes(pki, monkeypatch):
     """A member reconnects to clear its quota and its strikes (recorded violations). Both carry over
     to the new link.
     """
+    # At the real rate, the bucket would refill if the frames were spread over 0.2 s.
+    monkeypatch.setitem(LIMITS, StateUpdates, (0.001, 4_000.0))
     watch = RecordingDelegate()
     async with running(node(pki, "a", delegate=watch), node(pki, "evil")) as (a, evil):
         link = inside.link(evil, a.id)
