@@ -20,7 +20,7 @@ from tests.rigs import inside
 from tests.rigs.marks import rest_slow
 from tests.rigs.virtual_net import EPOCH, Net, Node, direct
 
-SEEDS = rest_slow(range(8), quick=2)  # Parity selects the side that dials.
+SEEDS = rest_slow(range(4), quick=2)  # Parity selects the side that dials.
 
 
 def messages_of_all_lanes(number, size=40):

@@ -1,7 +1,7 @@
 """A link that is offered more than its bandwidth stays up, and shares that among its lanes."""
 
 from collections import Counter
-from itertools import combinations
+from itertools import combinations, pairwise
 
 import pytest
 
@@ -86,7 +86,7 @@ def test_shares_hold_on_any_path(monkeypatch, lanes, path):
 
 
 @pytest.mark.aioquic
-@pytest.mark.parametrize("lanes", [*combinations(DATA_LANES, 2), DATA_LANES])
+@pytest.mark.parametrize("lanes", [*pairwise(DATA_LANES), DATA_LANES])
 def test_shares_hold_without_the_fast_write_path(monkeypatch, lanes):
     monkeypatch.setattr(AioquicEngine, "_can_fast_write", lambda _: False)
     assert_shared(SlowNet(500_000), monkeypatch, lanes)

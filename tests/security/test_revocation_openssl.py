@@ -18,7 +18,7 @@ from cryptography.x509.name import _ASN1Type
 from plumtree_quic.security.crl import read_crls
 from plumtree_quic.security.identity import check_chain
 from plumtree_quic.security.revocation import Revocation
-from tests.rigs.pki import Pki, crl, make_key, utc
+from tests.rigs.pki import crl, make_key, utc
 
 PKIS = 800
 REVOKED = 23  # X509_V_ERR_CERT_REVOKED
@@ -54,9 +54,9 @@ def uri(number):
     return [x509.UniformResourceIdentifier(f"http://crl.example/{number}")]
 
 
-def make_chain(rng):
+def make_chain(rng, factory):
     """Return a leaf, up to two intermediates and their root."""
-    factory, chain = Pki("test"), []
+    chain = []
     levels = ["root CA", "upper CA", "lower CA"][: rng.randint(1, 3)]
     for number, text in enumerate([*levels, "a"]):
         options = {
@@ -169,14 +169,14 @@ def openssl_status(folder, path, anchors, crls):
 @pytest.mark.threat("revocation")
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
-def test_closed_agrees_with_openssl_or_is_stricter(tmp_path):
+def test_closed_agrees_with_openssl_or_is_stricter(pki, tmp_path):
     """Over 800 generated PKIs, `crl_on_stale="closed"` agrees with `openssl verify -crl_check_all`
     or is stricter, except that the topmost CA needs no CRL.
     """
     outcomes = collections.Counter()
     for seed in range(PKIS):
         rng = Random(seed)
-        chain = make_chain(rng)
+        chain = make_chain(rng, pki)
         path = [each.cert for each in chain]
         anchors = rng.choice([path[-1:], path[-1:], path[1:], path[-2:], path[1:2]])
         anchors = [each for each in anchors if each != path[0]]

@@ -126,10 +126,11 @@ def test_light_traffic_sends_no_coverage_queries():
     assert [host.core.tracker.flow.queries_sent for host in hosts] == [0] * 4
 
 
+@pytest.mark.slow
 @pytest.mark.threat("member")
 @pytest.mark.parametrize(
     ("zone", "longest_s"),
-    rest_slow([("eu", MAX_SLOW_S + 2 * QUERY_TIMEOUT_S), ("", MAX_LAG_S + 2 * QUERY_TIMEOUT_S)]),
+    [("eu", MAX_SLOW_S + 2 * QUERY_TIMEOUT_S), ("", MAX_LAG_S + 2 * QUERY_TIMEOUT_S)],
 )
 def test_stalled_member_blocks_publishers_for_a_bounded_time(zone, longest_s):
     """A member stops confirming messages. Publishers wait for a bounded time, about half of

@@ -25,6 +25,7 @@ from plumtree_quic.net.engine import private_names, qh3
 from plumtree_quic.net.engine.private_names import AIOQUIC_NAMES, QH3_NAMES, check_aioquic_names
 from plumtree_quic.net.engine.qh3 import core
 from plumtree_quic.security.certs import DevCa
+from tests.rigs.marks import rest_slow
 
 pytestmark = pytest.mark.aioquic
 
@@ -293,7 +294,9 @@ def copy_bytecode(package, directory, *, rename=None):
 
 @pytest.mark.parametrize(
     "name",
-    [None, "_server_handle_finished", "_max_early_data", "MAX_ACK_RANGES", "encode_quic_retry"],
+    rest_slow(
+        ["_server_handle_finished", None, "_max_early_data", "MAX_ACK_RANGES", "encode_quic_retry"]
+    ),
 )
 def test_node_starts_only_with_unchanged_names(start_node, tmp_path, name):
     copy_bytecode("aioquic", tmp_path, rename=name)
@@ -301,7 +304,7 @@ def test_node_starts_only_with_unchanged_names(start_node, tmp_path, name):
     assert re.search(expected, start_node())
 
 
-@pytest.mark.parametrize("name", ["peer_certificates", "delivery_handlers"])
+@pytest.mark.parametrize("name", rest_slow(["peer_certificates", "delivery_handlers"]))
 def test_renamed_public_name_fails_the_self_test(start_node, tmp_path, name):
     copy_bytecode("aioquic", tmp_path, rename=name)
     assert re.search(rf"self-test failed .*{name}.* aioquic==1\.9\.3$", start_node())
