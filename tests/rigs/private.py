@@ -5,6 +5,7 @@ import functools
 import json
 from types import SimpleNamespace
 
+from plumtree_quic import PlumtreeConfig
 from plumtree_quic.messages.keys import KeyReply
 from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs import inside
@@ -24,6 +25,13 @@ def policy_text(readers, more=""):
     """Return a policy in which `readers` may read the private topics pay.**."""
     rule = read_rule(readers) if readers else ""
     return f'private_topics = ["pay.**", "hr.**"]\n{ALLOW_ALL}{rule}{more}'
+
+
+def quiet_config(**settings):
+    """Return a configuration with few probes, so that the lifetime of a key passes quickly."""
+    return PlumtreeConfig.lan(
+        probe_interval=10, suspicion_timeout=10, maintenance_interval=0, **settings
+    )
 
 
 def virtual(test):

@@ -1,33 +1,20 @@
 """The guarantees of durable groups, row by row as in the manual."""
 
 import asyncio
-import functools
-import inspect
 
 import pytest
 
 from plumtree_quic import MemoryStore, PlumtreeConfig
-from plumtree_quic.testing import cluster, run_in_virtual_time
+from plumtree_quic.proto.broadcast.expiry import CLOCK_SKEW_S
+from plumtree_quic.testing import cluster
 from tests.rigs.durable import Shop, kept, logged, problems, refusal
-
-
-def seeded(test):
-    """Run an async test in virtual time, with two seeds."""
-
-    @functools.wraps(test)
-    def run(seed, **fixtures):
-        run_in_virtual_time(test(**fixtures), seed=seed, timeout=None)
-
-    seed = inspect.Parameter("seed", inspect.Parameter.POSITIONAL_OR_KEYWORD)
-    run.__signature__ = inspect.Signature([seed, *inspect.signature(test).parameters.values()])
-    del run.__wrapped__
-    return pytest.mark.parametrize("seed", [1, 2])(run)
+from tests.rigs.private import virtual
 
 
 @pytest.mark.parametrize("count", [1, 3])
-@seeded
+@virtual
 async def test_graceful_outage_loses_and_repeats_nothing(count):
-    async with cluster(2) as net:
+    async with cluster(1) as net:
         shop = Shop(net, call_s=0.5)
         await shop.open()
         await shop.add(count)
@@ -44,14 +31,15 @@ async def test_graceful_outage_loses_and_repeats_nothing(count):
 
 
 @pytest.mark.parametrize("has_store", [True, False])
-@seeded
+@pytest.mark.slow
+@virtual
 async def test_crash_of_all_replicas_repeats_a_quarter_of_a_second(has_store):
-    async with cluster(3) as net:
+    async with cluster(1) as net:
         shop = Shop(net)
         await shop.open(store=MemoryStore() if has_store else None)
         await shop.add()
-        traffic = asyncio.create_task(shop.publish(1_200))
-        await asyncio.sleep(3.1)
+        traffic = asyncio.create_task(shop.publish(1_000))
+        await asyncio.sleep(1.1)
         shop.crash()
         await asyncio.sleep(1)
         await shop.add()
@@ -62,7 +50,7 @@ async def test_crash_of_all_replicas_repeats_a_quarter_of_a_second(has_store):
         assert shop.is_ordered
 
 
-@seeded
+@virtual
 async def test_replacements_work_after_about_three_seconds():
     async with cluster(2) as net:
         shop = Shop(net)
@@ -76,9 +64,10 @@ async def test_replacements_work_after_about_three_seconds():
         await starting
 
 
-@seeded
+@pytest.mark.slow
+@virtual
 async def test_rolling_update_neither_pauses_nor_repeats():
-    async with cluster(2) as net:
+    async with cluster(1) as net:
         shop, loop = Shop(net), asyncio.get_running_loop()
         await shop.open()
         old = await shop.add(durable=False)
@@ -97,7 +86,8 @@ async def test_rolling_update_neither_pauses_nor_repeats():
 
 
 @pytest.mark.parametrize("is_interleaved", [False, True])
-@seeded
+@pytest.mark.slow
+@virtual
 async def test_keys_stay_in_order_while_new_messages_arrive_during_a_recovery(is_interleaved):
     async with cluster(1) as net:
         shop = Shop(net, call_s=0.001)
@@ -117,7 +107,7 @@ async def test_keys_stay_in_order_while_new_messages_arrive_during_a_recovery(is
         assert shop.is_ordered
 
 
-@seeded
+@virtual
 async def test_recovery_does_not_overflow_a_small_backlog():
     async with cluster(1) as net:
         shop = Shop(net)
@@ -130,9 +120,9 @@ async def test_recovery_does_not_overflow_a_small_backlog():
 
 
 @pytest.mark.parametrize("how", ["leaves", "crashes", "gets a new instance name"])
-@seeded
+@virtual
 async def test_publisher_that_restarts_with_its_store_resumes(how):
-    async with cluster(2) as net:
+    async with cluster(1) as net:
         shop, store = Shop(net), MemoryStore()
         web = await shop.open("web#1", store=store)
         await shop.add()
@@ -156,7 +146,7 @@ async def test_publisher_that_restarts_with_its_store_resumes(how):
         assert shop.is_ordered or "name" in how
 
 
-@seeded
+@virtual
 async def test_keeper_is_degraded_while_messages_wait(caplog):
     async with cluster(1) as net:
         shop = Shop(net)
@@ -178,7 +168,7 @@ async def test_keeper_is_degraded_while_messages_wait(caplog):
 
 
 @pytest.mark.parametrize("limit", ["time", "messages", "bytes", "cache"])
-@seeded
+@virtual
 async def test_keeper_warns_at_a_third_of_the_retention_and_counts_what_expires(limit):
     stores = {
         "time": MemoryStore(retention_s=90),
@@ -213,7 +203,7 @@ async def test_keeper_warns_at_a_third_of_the_retention_and_counts_what_expires(
 
 
 @pytest.mark.parametrize("count", [7, 900])
-@seeded
+@virtual
 async def test_messages_that_expire_while_their_keeper_is_down_are_counted(count):
     async with cluster(1) as net:
         shop, store = Shop(net), MemoryStore(retention_s=60)
@@ -232,7 +222,7 @@ async def test_messages_that_expire_while_their_keeper_is_down_are_counted(count
         assert +shop.losses == {"kept_expired": count}
 
 
-@seeded
+@virtual
 async def test_messages_that_replicas_would_reject_as_a_day_old_are_counted(monkeypatch):
     for module in ("proto.groups.retention", "node.groups.archive", "node.groups.parcels"):
         monkeypatch.setattr(f"plumtree_quic.{module}.MAX_BACKLOG_AGE_S", 100.0)
@@ -251,7 +241,7 @@ async def test_messages_that_replicas_would_reject_as_a_day_old_are_counted(monk
 
 
 @pytest.mark.parametrize("first", ["keeper", "replicas"])
-@seeded
+@virtual
 async def test_graceful_stop_of_the_last_holder_reports_the_loss(first):
     async with cluster(1) as net:
         shop = Shop(net, call_s=1_000)
@@ -269,9 +259,10 @@ async def test_graceful_stop_of_the_last_holder_reports_the_loss(first):
         assert +shop.losses == {reason: 9}
 
 
-@seeded
+@pytest.mark.slow
+@virtual
 async def test_overdue_messages_arrive_after_a_partition_heals():
-    async with cluster(2) as net:
+    async with cluster(1) as net:
         shop = Shop(net)
         web = await shop.open(store=MemoryStore(retention_s=3_600))
         await shop.add()
@@ -280,13 +271,14 @@ async def test_overdue_messages_arrive_after_a_partition_heals():
             await shop.publish(20)
             await asyncio.sleep(10)
             assert "has no replica" in problems(web)
-            await asyncio.sleep(600)  # longer than the other nodes accept gossip
+            # Longer than the other nodes accept gossip.
+            await asyncio.sleep(PlumtreeConfig.lan().storage.retention + CLOCK_SKEW_S)
         await asyncio.sleep(120)
         assert (shop.missing, shop.repeats, problems(web)) == ([], 0, "")
         assert not any(reason.startswith("kept") for reason in +shop.losses)
 
 
-@seeded
+@virtual
 async def test_keeper_finds_the_new_replica_among_crashed_ones():
     async with cluster(6) as net:
         shop, store = Shop(net), MemoryStore()

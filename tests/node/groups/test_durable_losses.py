@@ -4,15 +4,14 @@ import asyncio
 
 import pytest
 
-from plumtree_quic import MemoryStore, PlumtreeConfig, SqliteStore
+from plumtree_quic import MemoryStore, SqliteStore
 from plumtree_quic.store.contract import Page
 from plumtree_quic.testing import cluster
 from plumtree_quic.typed import typed
-from tests.node.groups.test_durable import seeded
 from tests.node.groups.test_keepers import PlainStore, private, stop  # noqa: F401
 from tests.rigs import inside
 from tests.rigs.durable import Shop, kept, number_of, problems, refusal
-from tests.rigs.private import payloads, policy_text, take_all, virtual
+from tests.rigs.private import payloads, policy_text, quiet_config, take_all, virtual
 from tests.rigs.waiting import until
 from tests.rigs.workers import Worker
 
@@ -131,7 +130,7 @@ async def test_last_replica_relies_on_a_named_keeper_only_for_the_messages_that_
 # --- restarts -------------------------------------------------------------------------------------
 
 
-@seeded
+@virtual
 async def test_replacements_work_within_thirty_seconds_of_a_crash():
     async with cluster(0) as net:
         shop = Shop(net)
@@ -221,7 +220,7 @@ async def test_keeper_finds_the_standby_that_has_become_active(standby_count, mo
 
 @virtual
 async def test_rotated_keys_outlive_a_crash_of_their_publisher(private):  # noqa: F811
-    config = PlumtreeConfig.lan(max_message_size=1 << 20)
+    config = quiet_config(max_message_size=1 << 20)
     async with cluster(0, policy=private, config=config) as net:
         shop, store = Shop(net, "pay.new"), MemoryStore(retention_s=3_600)
         web = await shop.open("web#1", store=store)

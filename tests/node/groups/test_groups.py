@@ -20,7 +20,7 @@ from plumtree_quic.security.signatures import SignatureKind
 from plumtree_quic.testing import cluster, fake_nodes
 from plumtree_quic.wire.groups import pack_report
 from tests.rigs import clients, inside
-from tests.rigs.private import filter_frames, policy_text, virtual
+from tests.rigs.private import filter_frames, policy_text, quiet_config, virtual
 from tests.rigs.workers import Worker, publish, start
 
 LARGE = PlumtreeConfig.lan(max_message_size=1 << 20)
@@ -153,7 +153,7 @@ async def test_replica_beyond_the_limit_stands_by(monkeypatch):
 @pytest.mark.slow
 @virtual
 async def test_other_topics_keep_the_state_compact_and_idle_streams_expire():
-    async with cluster(1) as net:
+    async with cluster(1, config=quiet_config()) as net:
         workers = [await start(net, f"w#{number}") for number in range(2)]
         for number in range(100):
             await net[0].broadcast(b"", "orders" if number % 2 else "news")

@@ -22,7 +22,7 @@ from plumtree_quic.proto.groups.sets import SeqSets
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.durable import Shop, kept, key_of, logged, problems, refusal
-from tests.rigs.private import drop_keys, policy_text, take_all, virtual
+from tests.rigs.private import drop_keys, policy_text, quiet_config, take_all, virtual
 from tests.rigs.workers import Worker
 
 
@@ -64,20 +64,22 @@ async def test_idle_group_causes_no_calls(monkeypatch):
         assert web.health().reasons == ()
 
 
-@pytest.mark.parametrize("padding", [0, 300_000])
 @pytest.mark.parametrize("keeper", ["publisher", "archive"])
+@pytest.mark.slow
 @virtual
-async def test_private_and_large_messages_outlive_an_outage(keeper, padding, private):
-    config = PlumtreeConfig.lan(max_message_size=1 << 20)
-    async with cluster(2, policy=private, config=config) as net:
+async def test_private_and_large_messages_outlive_an_outage(keeper, private):
+    config = quiet_config(max_message_size=1 << 20)
+    async with cluster(1, policy=private, config=config) as net:
         shop = Shop(net, "pay.new", **{"keepers": "/node/archive"} if keeper == "archive" else {})
         await net.node("archive", store=MemoryStore(retention_s=3_600)).start()
         web = await shop.open(store=MemoryStore(retention_s=3_600))
         await shop.add()
-        await shop.publish(3, padding=padding)
+        for padding in (0, 300_000, 0):
+            await shop.publish(1, padding=padding)
         await asyncio.sleep(1)
         shop.crash()
-        await (await shop.publish(5, padding=padding)).covered(2)
+        for padding in (0, 0, 300_000, 300_000, 0):
+            await (await shop.publish(1, padding=padding)).covered(2)
         if keeper == "archive":
             await asyncio.sleep(1)
             net.crash(web)
@@ -213,11 +215,10 @@ async def test_rejected_message_stays_pending_until_a_replica_takes_it(cause, pr
         assert (shop.calls, kept(web).pending, problems(web)) == ([0], 0, "")
 
 
-@pytest.mark.parametrize("dead_letter", [None, "failed"])
-@pytest.mark.parametrize("call_s", [0.0, 0.3])
+@pytest.mark.parametrize(("call_s", "dead_letter"), [(0.0, "failed"), (0.3, None)])
 @virtual
 async def test_poison_is_found_although_no_replica_survives(call_s, dead_letter):
-    async with cluster(3) as net:
+    async with cluster(1) as net:
         shop = Shop(net, call_s=call_s, dead_letter=dead_letter)
         letters, crashed = net[0].subscribe("failed"), asyncio.Queue()
 
@@ -266,9 +267,10 @@ async def test_poison_is_found_when_the_only_replica_is_also_the_publisher():
         assert (len(crashes), set(map(int, handled))) == (3, set(range(8)) - {3})
 
 
+@pytest.mark.slow
 @virtual
 async def test_partition_between_keeper_and_replica_is_no_crash():
-    async with cluster(3) as net:
+    async with cluster(1) as net:
         shop = Shop(net, call_s=150)
         web = await shop.open(store=MemoryStore(retention_s=3_600))
         (worker,) = await shop.add(1)

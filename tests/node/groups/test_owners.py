@@ -10,12 +10,10 @@ from plumtree_quic import PlumtreeConfig
 from plumtree_quic.testing import cluster
 from tests.node.pubsub.test_large import stop_before
 from tests.rigs import inside
-from tests.rigs.private import policy_text, read_rule, virtual
+from tests.rigs.private import policy_text, quiet_config, read_rule, virtual
 from tests.rigs.workers import one_key, publish, sleeps, start
 
 LARGE = PlumtreeConfig(max_message_size=4 << 20)
-# Few probes, so that hours pass quickly.
-QUIET = PlumtreeConfig(probe_interval=10, suspicion_timeout=10, maintenance_interval=0)
 ANY = {"replicas": "/node/*"}
 
 
@@ -27,10 +25,11 @@ def assert_keys_in_order(handled, sent):
     assert sorted(handled, key=lambda payload: payload[-1:]) == sorted(sent, key=lambda p: p[-1:])
 
 
+@pytest.mark.slow
 @virtual
 async def test_keys_last_as_long_as_the_backlog_and_no_longer(tmp_path):
     (policy := tmp_path / "policy").write_text(policy_text("w"))
-    async with cluster(1, policy=policy, config=QUIET) as net:
+    async with cluster(1, policy=policy, config=quiet_config()) as net:
         old, sent = await start(net, "w#1", "pay.eu", is_open=False), []
         for number in range(3):  # each with its own key
             sent += await publish(net[0], 5, "pay.eu", first=5 * number)

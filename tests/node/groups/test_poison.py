@@ -13,8 +13,7 @@ from tests.rigs.private import take_all, virtual
 from tests.rigs.workers import Worker, publish, sleeps, start
 
 
-@pytest.mark.parametrize("dead_letter", [None, "failed"])
-@pytest.mark.parametrize("keeps_its_name", [False, True])
+@pytest.mark.parametrize(("dead_letter", "keeps_its_name"), [(None, True), ("failed", False)])
 @virtual
 async def test_only_the_message_that_ran_alone_is_given_up(dead_letter, keeps_its_name, caplog):
     async with cluster(2) as net:

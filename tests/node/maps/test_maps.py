@@ -39,7 +39,7 @@ class Limit:
 
 @pytest.mark.slow
 def test_idle_map_adds_little_traffic():
-    without, with_map, _ = idle_traffic(24, 2)
+    without, with_map, _ = idle_traffic(18, 2)  # too many for a full mesh
     assert with_map < 1.1 * without
 
 

@@ -7,7 +7,7 @@ from random import Random
 import attrs
 import pytest
 
-from plumtree_quic import ConfigError, NodeId, Policy
+from plumtree_quic import ConfigError, NodeId, PlumtreeConfig, Policy
 from plumtree_quic.node.maps import sync
 from plumtree_quic.proto.maps.planner import MAX_PAUSE_S, Copies, Planner
 from plumtree_quic.testing import cluster
@@ -17,6 +17,8 @@ from tests.rigs.private import virtual
 
 ONE_WRITER = """allow = [{identities = ["/node/*"], may = ["join", "relay"]},
                          {identities = ["/node/a"], may = ["publish"]}]"""
+# So few links that a small cluster is not a full mesh.
+SPARSE = PlumtreeConfig.lan(eager_fanout=2, lazy_fanout=1, max_peers=3)
 WRITER, READER = (NodeId.parse(f"spiffe://test/node/{name}") for name in "wr")
 
 
@@ -38,7 +40,7 @@ async def test_copies_that_are_linked_only_to_each_other_are_repaired(
 ):
     async with cluster(1) as (sample,):
         policy = Policy.from_toml(ONE_WRITER, "policy", sample.id) if has_one_writer else None
-    async with cluster(22, policy=policy) as net:
+    async with cluster(8, policy=policy, config=SPARSE) as net:
         writer, *others = net
         await writer.shared_map("flags").put("key", b"on")
         await asyncio.sleep(60.0)

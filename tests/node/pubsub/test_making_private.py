@@ -17,7 +17,8 @@ from tests.rigs.private import filter_frames, payloads, policy_text, take_all, v
 from tests.rigs.site import ALLOW_ALL
 
 NAMES = "abcd"
-ORDERS = ["".join(each) for each in itertools.permutations(NAMES)]
+# Any three nodes, such as a publisher, a relay and a reader, occur in each of their six orders.
+ORDERS = ["abcd", "adcb", "bdac", "cbad", "cdab", "dbca"]
 PUBLISHERS = "ab"
 READERS = "bc"
 RELOAD_S = 1.3
