@@ -10,6 +10,7 @@ import pytest
 from plumtree_quic import AsyncClient, Client, ConfigError, InvalidPayload, NoHandler, RemoteError
 from plumtree_quic.typed import TypedHandler, TypedTopic, decode, typed
 from tests.rigs.clients import read, serving
+from tests.rigs.waiting import WAIT_S
 
 
 class Order(pydantic.BaseModel):
@@ -74,7 +75,7 @@ async def test_publish_encodes_the_value_and_passes_the_options_on(node, call):
 
 
 async def test_call_returns_the_decoded_reply(node, call):
-    quote = await call(QUOTE.call, ORDER, to=node.id, headers={"customer": "c17"}, timeout=5)
+    quote = await call(QUOTE.call, ORDER, to=node.id, headers={"customer": "c17"}, timeout=WAIT_S)
     assert quote == Quote(100, "c17")
 
 

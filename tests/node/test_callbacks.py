@@ -13,6 +13,7 @@ from plumtree_quic.messages.direct import Direct, DirectKind
 from plumtree_quic.node.callbacks import Callbacks
 from tests.rigs import inside
 from tests.rigs.nodes import cluster
+from tests.rigs.waiting import WAIT_S
 
 
 class Mixin:
@@ -193,7 +194,7 @@ async def test_delegate_request_does_not_pull_a_large_reply(pki):
 
         inside.driver(b).listener.on_direct = offer_large_reply
         with pytest.raises(RemoteError, match="too large"):
-            await a.request(b.id, b"", timeout=5)
+            await a.request(b.id, b"", timeout=WAIT_S)
 
 
 async def test_older_caller_is_sent_no_error_reply(pki, caplog):

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 
 import pytest
 
@@ -226,7 +227,7 @@ async def test_from_env_joins_the_configured_seeds_with_join_true(pki, tmp_path)
 
 
 async def test_silent_seeds_are_logged_once_with_the_reason(pki, silent, monkeypatch, caplog):
-    monkeypatch.setattr("plumtree_quic.node.join.UNRESPONSIVE_SEEDS_WARNING_S", 0.5)
+    monkeypatch.setattr("plumtree_quic.node.join.UNRESPONSIVE_SEEDS_WARNING_S", math.inf)
     monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.1)
     unknown = OSError(-2, "Name or service not known")
 
@@ -236,11 +237,12 @@ async def test_silent_seeds_are_logged_once_with_the_reason(pki, silent, monkeyp
     monkeypatch.setattr("socket.getaddrinfo", getaddrinfo)
     async with (
         node(pki, "b") as b,
-        node(pki, "a", seeds=[b.address, silent, "nobody.test:7946"]),
+        node(pki, "a", seeds=[b.address, silent, "nobody.test:7946"]) as a,
     ):
+        await until(lambda: a.seeds() and inside.dialer(a).last_seed_error)
+        monkeypatch.setattr("plumtree_quic.node.join.UNRESPONSIVE_SEEDS_WARNING_S", 0.0)
         await until(lambda: lines(caplog, "seeds.silent"))
         # Later checks log nothing more.
-        monkeypatch.setattr("plumtree_quic.node.join.UNRESPONSIVE_SEEDS_WARNING_S", 0.0)
         await asyncio.sleep(0.3)
     (line,) = lines(caplog, "seeds.silent")
     assert line.startswith(f"no response from 2 of 3 seeds: {silent}; nobody.test:7946 ")

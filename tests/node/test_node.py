@@ -20,12 +20,14 @@ from plumtree_quic import (
     ReplyLost,
     testing,
 )
+from plumtree_quic.config.addresses import parse_address
 from plumtree_quic.ids import member_key
 from plumtree_quic.proto.effects import MemberFailed, MemberJoined
 from tests.rigs import inside
 from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import RecordingDelegate, cluster, collect, node, quic
 from tests.rigs.pki import Pki
+from tests.rigs.private import virtual
 from tests.rigs.waiting import SPARE_HOST, WAIT_S, linked, until
 
 # For tests whose subject does not depend on the packet engine.
@@ -305,13 +307,10 @@ async def test_events_report_new_members(pki):
 
 
 @one_engine
-@pytest.mark.slow
-async def test_join_counts_only_the_seeds_of_this_call(pki, silent, monkeypatch):
+@virtual
+async def test_join_counts_only_the_seeds_of_this_call(pki, silent):
     async with node(pki, "a") as a, node(pki, "b") as b, node(pki, "c") as c:
-        with monkeypatch.context() as patch:
-            # On a busy machine the second seed may respond more than 50 ms after the first.
-            patch.setattr("plumtree_quic.node.join.OTHER_SEEDS_WAIT_S", 2.0)
-            assert await c.join([a.address, b.address]) == 2
+        assert await c.join([a.address, b.address]) == 2
         with pytest.raises(JoinError):
             await c.join([silent], timeout=0.3)
 
@@ -333,7 +332,7 @@ async def test_tree_has_a_branch_for_each_origin(pki):
 
 
 @one_engine
-@pytest.mark.slow
+@virtual
 async def test_unsettled_lists_what_is_pending_until_convergence(pki, silent):
     config = PlumtreeConfig.lan(probe_interval=0.2, probe_timeout=0.1, suspicion_timeout=2.0)
     async with node(pki, "a", config) as a, node(pki, "b", config) as b:
@@ -344,7 +343,7 @@ async def test_unsettled_lists_what_is_pending_until_convergence(pki, silent):
         await b.join([a.address])
         await until(lambda: not a.unsettled() and not b.unsettled())
         assert b.seeds() == {a.id}
-        inside.stop_receiving(b)
+        asyncio.get_running_loop().world.disconnect(parse_address(b.address))
         await until(lambda: f"1 suspected: {b.id}" in a.unsettled())
         await until(lambda: "all other members have failed since " in "".join(a.unsettled()))
         assert a.unsettled()[0].endswith(f" UDP to and from them is blocked: {b.id}")
@@ -352,7 +351,7 @@ async def test_unsettled_lists_what_is_pending_until_convergence(pki, silent):
 
 
 @one_engine
-@pytest.mark.slow
+@virtual
 async def test_losing_half_of_the_cluster_degrades_health_until_it_returns(pki, caplog):
     def events():
         return [each.event for each in caplog.records if "members." in getattr(each, "event", "")]

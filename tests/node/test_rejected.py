@@ -79,10 +79,14 @@ async def test_join_error_explains_that_the_seed_denies_the_instance(pki, tmp_pa
         '[deny_certificates]\nidentities = ["spiffe://test/node/b#w1"]\n'
     )
     async with node(pki, "a", policy=policy) as a, node(pki, "b", instance="w1") as b:
+        with pytest.raises(JoinError):
+            await b.join([a.address], timeout=0.1)
+        # The handshake continues after the timeout, and the next join reports how it ended.
+        await until(lambda: "not allowed" in str(inside.dialer(b).last_seed_error))
         with pytest.raises(
             JoinError, match=r"rejected this node \(record is not allowed.*its policy"
         ):
-            await b.join([a.address], timeout=1)
+            await b.join([a.address], timeout=0.1)
 
 
 async def test_rejection_does_not_degrade_a_node_that_is_still_joining(pki):

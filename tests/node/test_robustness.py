@@ -22,6 +22,7 @@ from tests.rigs import inside
 from tests.rigs.byzantine import build_malformed
 from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import RecordingDelegate, cluster, collect, joined, node, quic, silent_address
+from tests.rigs.private import virtual
 from tests.rigs.waiting import SPARE_HOST, WAIT_S, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
@@ -81,6 +82,7 @@ async def test_body_that_validate_cannot_open_is_rejected(pki, monkeypatch):
         assert b.stats()["bundles_delivered"] == 0
 
 
+@virtual
 async def test_unhandled_request_is_not_counted_as_a_delegate_error(pki):
     async with cluster(pki, "ab", delegates={"b": Delegate()}) as (a, b):
         with pytest.raises(TimeoutError):

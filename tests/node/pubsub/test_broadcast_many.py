@@ -20,6 +20,7 @@ from plumtree_quic import (
 from plumtree_quic.proto.flow.coverage import MAX_QUERY_IDS
 from tests.rigs import inside
 from tests.rigs.nodes import cluster, collect, node
+from tests.rigs.private import virtual
 from tests.rigs.waiting import WAIT_S
 
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00"
@@ -80,6 +81,7 @@ async def test_one_invalid_message_prevents_sending_any(pki, payloads, topic, er
         assert a.stats()["messages_accepted"] == 0
 
 
+@virtual
 async def test_timeout_error_reports_how_many_messages_were_sent(pki):
     async with cluster(pki, "ab") as (a, b), b.subscribe() as messages:
         await a.broadcast(b"first")

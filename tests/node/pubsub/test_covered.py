@@ -6,6 +6,7 @@ import pytest
 
 from plumtree_quic import MemoryStore, NotCovered, PlumtreeError
 from tests.rigs.nodes import cluster, node, running
+from tests.rigs.private import virtual
 from tests.rigs.waiting import WAIT_S
 
 
@@ -18,6 +19,7 @@ async def test_coverage_can_be_required_by_count_or_fraction(pki):
         assert (coverage.count, coverage.missing) == (2, ())
 
 
+@virtual
 async def test_timeout_names_the_members_that_lack_the_message(pki):
     class NeverCommits(MemoryStore):
         """A durable store that never reports a commit."""

@@ -6,6 +6,7 @@ from plumtree_quic.proto.effects import OriginExpired
 from plumtree_quic.store.contract import StoredBundle
 from tests.rigs import inside
 from tests.rigs.nodes import cluster, collect, node
+from tests.rigs.private import virtual
 
 
 def inject(to, origin, *seqs, topic="t", epoch=1):
@@ -32,6 +33,7 @@ async def test_messages_of_one_publisher_arrive_in_order(pki):
         assert messages.held == 0
 
 
+@virtual
 async def test_missing_messages_become_a_gap_after_the_timeout(pki):
     async with cluster(pki, "ab") as (a, b):
         async with b.subscribe(order="fifo", gap_timeout=0.2) as messages:

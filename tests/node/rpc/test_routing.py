@@ -98,6 +98,7 @@ async def test_failover_happens_only_if_the_handler_did_not_run(pki):
             assert error.value.origin == c.id
 
 
+@in_virtual_time
 async def test_request_any_retries_while_all_members_are_busy(pki, monkeypatch):
     monkeypatch.setattr("plumtree_quic.node.rpc.handlers.MAX_WAITING", 0)
     proceed, started = asyncio.Event(), asyncio.Event()
@@ -159,6 +160,7 @@ async def test_request_all_ignores_the_cached_server_list(pki, monkeypatch):
             assert {each.payload for each in replies} == {b"b", b"c"}
 
 
+@in_virtual_time
 async def test_request_all_reports_each_members_reply_or_error(pki):
     async def silent(_request):
         await asyncio.sleep(3_600)
