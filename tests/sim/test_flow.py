@@ -19,6 +19,8 @@ from tests.rigs.load_generator import LoadGenerator
 from tests.rigs.marks import rest_slow
 
 MAX_LAG_S = MAX_LAG_FRACTION * PlumtreeConfig.lan().message_cache_ttl
+# Flow control counts bytes, but a simulation's cost grows with the number of messages.
+LARGE = 4_096
 
 
 def regions(size, bytes_per_s, seed=1):
@@ -58,14 +60,14 @@ def lag_events(cluster, *kinds):
     ]
 
 
-@pytest.mark.parametrize("count", rest_slow([1, 4]))
-def test_saturated_inter_region_link_loses_nothing(count):
+@pytest.mark.parametrize(("count", "size"), rest_slow([(1, 1_024), (4, LARGE)]))
+def test_saturated_inter_region_link_loses_nothing(count, size):
     cluster, hosts = regions(2, 100_000)
-    publishers = publish(cluster, hosts[:: 4 // count], 10.0, rate=800)
+    publishers = publish(cluster, hosts[:: 4 // count], 10.0, rate=819_200 / size, size=size)
     assert cluster.run(5.0, cluster.all_delivered)
     accepted = sum(each.sent for each in publishers)
     # Publishers fill the link, and get at most a few seconds ahead of it.
-    assert 60_000 < accepted * 1_024 / count / 10.0 < 130_000
+    assert 60_000 < accepted * size / count / 10.0 < 130_000
     assert not any(host.core.tracker.flow.lagging_total for host in hosts)
 
 
@@ -74,9 +76,10 @@ def test_inter_region_link_that_slows_under_load_loses_nothing():
     cluster, hosts = regions(2, None)
     slow = attrs.evolve(cluster.conditions, inter_zone_bandwidth=100_000)
     cluster.time.after(4.0, setattr, cluster.network, "conditions", slow)
-    (publisher,) = publish(cluster, hosts[:1], 12.0, rate=600)
+    (publisher,) = publish(cluster, hosts[:1], 12.0, rate=150, size=LARGE)
     assert cluster.run(30.0, cluster.all_delivered)
-    assert publisher.sent > 2_400
+    assert publisher.sent > 600
+    assert publisher.longest_wait_s > 0.0
 
 
 @pytest.mark.slow
@@ -87,9 +90,9 @@ def test_churn_neither_blocks_the_publisher_nor_loses_messages():
     time.after(6.0, hosts[2].leave)
     time.after(9.0, cluster.crash, "n005")
     time.after(11.0, cluster.start, "n005", "n001")
-    (publisher,) = publish(cluster, hosts[:1], 16.0, rate=300)
+    (publisher,) = publish(cluster, hosts[:1], 16.0, rate=75, size=LARGE)
     assert cluster.run(10.0, cluster.all_delivered)
-    assert publisher.longest_wait_s < 5.0
+    assert 0.0 < publisher.longest_wait_s < 5.0
 
 
 @pytest.mark.slow
@@ -140,12 +143,12 @@ def test_stalled_member_blocks_publishers_for_a_bounded_time(zone, longest_s):
     hosts = start_with_trees(cluster, 5)
     last = hosts[-1]
     cluster.time.after(2.0, cluster.network.stalled.add, last.id)
-    (publisher,) = publish(cluster, hosts[:1], 23.0, rate=50)
+    (publisher,) = publish(cluster, hosts[:1], 23.0, rate=12.5, size=LARGE)
     assert MAX_SLOW_S < publisher.longest_wait_s < longest_s
     assert hosts[0].core.tracker.lagging_members() == [last.id]
     # The other members continue at full speed, and both sides report the lag.
     assert publisher.last_wait_s == 0.0
-    assert publisher.sent > 50 * (21.0 - longest_s)
+    assert publisher.sent > 12.5 * (21.0 - longest_s)
     assert lag_events(cluster, MemberLagging, FellBehind) == [
         (hosts[0].name, "MemberLagging"),
         (last.name, "FellBehind"),
@@ -175,10 +178,10 @@ def test_recovered_member_is_included_in_flow_control_again():
     hosts = start_with_trees(cluster, 5)
     last = hosts[-1]
     cluster.network.stalled.add(last.id)
-    publish(cluster, hosts[:1], 14.0, rate=50)
+    publish(cluster, hosts[:1], 14.0, rate=12.5, size=LARGE)
     assert hosts[0].core.tracker.lagging_members() == [last.id]
     cluster.network.stalled.clear()
-    publish(cluster, hosts[:1], 30.0, rate=50)
+    publish(cluster, hosts[:1], 30.0, rate=12.5, size=LARGE)
     assert hosts[0].core.tracker.lagging_members() == []
     assert (hosts[0].name, "CaughtUp") in lag_events(cluster, CaughtUp)
 
