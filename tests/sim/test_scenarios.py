@@ -62,9 +62,10 @@ def test_large_cluster_preset_delivers_within_a_second_after_most_nodes_crash():
 
 @pytest.mark.slow
 def test_survivor_whose_neighbors_all_crashed_catches_up_a_second_later():
-    run = ScenarioRun(nodes=100, seed=4, preset="large_cluster", fraction=0.8)
+    """With this seed, that happens to one of the 11 survivors: the one that does not publish."""
+    run = ScenarioRun(nodes=55, seed=27, preset="large_cluster", fraction=0.8)
     (curve,) = run_scenario(SCENARIOS["crash"], run).curves.values()
-    assert [fraction for _, fraction in curve[:2]] == pytest.approx([18 / 19, 1.0])
+    assert [fraction for _, fraction in curve[:2]] == pytest.approx([9 / 10, 1.0])
 
 
 def test_busy_cluster_on_rings_sends_little_more_than_one_frame_per_delivery():
