@@ -202,8 +202,8 @@ class KeyClient:
 
     def ask(self, holder: NodeId, bundle: Bundle) -> None:
         """Ask a peer that holds a bundle for its missing keys. The origin's may have expired."""
-        refs = {ref for ref, _ in self._missing_keys(bundle) if self.is_wanted(ref)}
-        effects = [Send(holder, KeyRequest(*ref)) for ref in sorted(refs)]
+        refs = dict.fromkeys(ref for ref, _ in self._missing_keys(bundle))
+        effects = [Send(holder, KeyRequest(*ref)) for ref in refs if self.is_wanted(ref)]
         self._driver.perform(effects, self._driver.loop.time())
 
     def _missing_keys(self, bundle: Bundle) -> Iterator[tuple[KeyRef, str]]:
