@@ -59,11 +59,17 @@ def test_scenario_keeps_every_invariant(name, seed):
         assert outcome.counts["repeated"] < outcome.counts["messages"] / 5
 
 
-@pytest.mark.parametrize(
-    "seed", rest_slow([8, 39, 3, 6, 7, 11, 13, 15, 19, 29, 40, 57, 134], quick=2)
-)
+@pytest.mark.parametrize("seed", rest_slow([8, 39, 3, 6, 7, 11, 13, 15, 19, 29, 40, 134], quick=2))
 def test_seed_keeps_every_invariant(seed):
     assert_passed(run(make_plan(seed, without=["durable", "threads"])))
+
+
+@pytest.mark.slow
+def test_saturated_links_keep_every_invariant_among_many_features():
+    plan = make_plan(57, without=["durable", "threads"])
+    outcome = run(attrs.evolve(plan, rate=2.0))  # the full rate takes three times as long
+    assert_passed(outcome)
+    assert outcome.counts["saturations"]
 
 
 @pytest.mark.parametrize("seed", rest_slow([8, 39, 129, 2, 12, 40, 56, 74], quick=3))
