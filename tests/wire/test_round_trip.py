@@ -329,7 +329,7 @@ MESSAGES = {
 
 
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
-@pytest.mark.parametrize("examples", rest_slow([15, 40]))
+@pytest.mark.parametrize("examples", rest_slow([15, 70]))
 def test_frame_round_trips(kind, examples):
     @settings(max_examples=examples)
     @given(MESSAGES[kind])
