@@ -21,6 +21,29 @@ from tests.rigs.waiting import WAIT_S, until
 
 ROOT = Path(__file__).parents[3]
 SCRIPT = ROOT / "scripts" / "demo"
+# Each node process takes about a second of CPU time to start, so only one test tells the whole
+# story. The others keep the first step, which starts the nodes, and the steps that they are about.
+ABRIDGED = """
+import sys
+from scripts.demo_app import story
+
+story.NAMES = {names}
+story.OTHERS = story.NAMES[2:]
+story.STEPS = [story.STEPS[index] for index in {steps}]
+story.DELIVERY_TIMEOUT_S = 0  # no test of an abridged story expects a complete delivery
+sys.exit(story.main())
+"""
+TWO_NODES = ABRIDGED.format(names=(demo.SEED, demo.PUBLISHER), steps=[0])
+WITH_KILL = ABRIDGED.format(names=(demo.SEED, demo.PUBLISHER, "paris", "rome"), steps=[0, -1])
+# One node, and a step that never ends.
+ENDLESS = """
+import asyncio, sys
+from scripts.demo_app import story
+
+story.NAMES = [story.SEED]
+story.STEPS[1:] = [("Waiting", lambda cluster: asyncio.Event().wait())]
+sys.exit(story.main())
+"""
 
 
 class Demo:
@@ -56,9 +79,10 @@ def start(tmp_path_factory):
     base_env = os.environ | {"PYTHONPATH": str(ROOT), "TMPDIR": str(directory), "COLUMNS": "80"}
     with contextlib.ExitStack() as stack:
 
-        def start(*arguments, **env):
+        def start(*arguments, script=None, **env):
+            program = ("-c", script) if script else ("-m", demo.__name__)
             process = subprocess.Popen(
-                [sys.executable, "-m", demo.__name__, *arguments],
+                [sys.executable, *program, *arguments],
                 env=base_env | env,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
@@ -107,20 +131,20 @@ def test_story_ends_with_its_verdict_and_ignores_the_users_settings(start):
 @pytest.mark.slow
 @pytest.mark.parametrize("arguments", [(), ("--keep-running",)])
 def test_demo_fails_if_a_receiver_dies_too(start, arguments):
-    run = start(*arguments)
+    run = start(*arguments, script=WITH_KILL)
     run.read_until("with SIGKILL")
     os.kill(run.pids()["rome"], signal.SIGKILL)
     if arguments:
         run.read_until("Ctrl-C")
         run.process.terminate()
     assert run.finish() == 1
-    assert re.search(r"FAILED in step \d: only [\d.]+% delivered \([\d,]+ of 1,500\)", run.output)
+    assert re.search(r"FAILED in step \d: only [\d.]+% delivered \(\d+ of 1,000\)", run.output)
     assert "100% delivered" not in run.output
 
 
 @pytest.mark.slow
 def test_keep_running_serves_the_live_page_and_the_suggested_commands(start):
-    run = start("--keep-running")
+    run = start("--keep-running", script=TWO_NODES)
     run.read_until("Ctrl-C")
     (url,) = re.findall(r"Live page: (http://127\.0\.0\.1:\d+/)", run.output)
     with urllib.request.urlopen(url, timeout=WAIT_S) as response:
@@ -138,12 +162,21 @@ def test_keep_running_serves_the_live_page_and_the_suggested_commands(start):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_interrupted_story_has_no_verdict_and_cleans_up(start, signum):
-    run = start()
-    run.read_until("starts publishing")
+@pytest.mark.parametrize(
+    ("signum", "script", "moment"),
+    [
+        (signal.SIGINT, WITH_KILL, "starts publishing"),
+        (signal.SIGTERM, ENDLESS, "Waiting"),
+        (signal.SIGHUP, ENDLESS, "Waiting"),
+    ],
+    ids=["SIGINT", "SIGTERM", "SIGHUP"],
+)
+def test_interrupted_story_has_no_verdict_and_cleans_up(start, signum, script, moment):
+    run = start(script=script)
+    run.read_until(moment)
     run.process.send_signal(signum)
     assert run.finish() == 128 + signum
+    assert run.pids()
     assert "PASSED" not in run.output
 
 
