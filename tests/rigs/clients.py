@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import socket
 import sys
+from concurrent.futures import Future, ThreadPoolExecutor
 
 from plumtree_quic.admin.control_server import ControlServer
 from tests.rigs import nodes
@@ -21,6 +22,24 @@ async def serving(pki, state_dir, name="a", **options):
             yield node
         finally:
             await control.close()
+
+
+@contextlib.contextmanager
+def serving_in_thread(pki, state_dir, **options):
+    """Like `serving`, for a test without an event loop. It is much cheaper than a node process."""
+    stop = Future()
+
+    async def serve():
+        async with serving(pki, state_dir, **options):
+            await asyncio.wrap_future(stop)
+
+    with ThreadPoolExecutor(1) as pool:
+        served = pool.submit(asyncio.run, serve())
+        try:
+            yield
+        finally:
+            stop.set_result(None)
+            served.result()
 
 
 @contextlib.asynccontextmanager

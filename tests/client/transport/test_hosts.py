@@ -7,9 +7,10 @@ import sys
 
 import pytest
 
-from plumtree_quic import Client
+from plumtree_quic import Client, MemoryStore
+from tests.rigs.clients import serving_in_thread
 from tests.rigs.gunicorn import Gunicorn, until
-from tests.rigs.terminals import address_of, started
+from tests.rigs.pki import Pki
 from tests.rigs.waiting import WAIT_S
 
 pytestmark = pytest.mark.slow
@@ -69,12 +70,12 @@ UWSGI = (
 
 
 @contextlib.contextmanager
-def hosted(files, command, source, *node_options):
-    (files / "app.py").write_text(source)
-    server = Gunicorn(files, shlex.split(command), HOST=command)
+def hosted(directory, command, source, **node_options):
+    (directory / "app.py").write_text(source)
+    (directory / "state").mkdir(mode=0o700)
+    server = Gunicorn(directory, shlex.split(command), HOST=command)
     try:
-        with started(files, "a", "--state-dir", str(files / "state"), *node_options) as node:
-            address_of(node)
+        with serving_in_thread(Pki("test"), directory / "state", **node_options):
             yield server
             assert server.end() in (0, 30)  # 30: uWSGI without --master
         assert "Traceback" not in server.log, server.log
@@ -83,61 +84,61 @@ def hosted(files, command, source, *node_options):
         server.kill()
 
 
-def wait_until_all_have(files, line, processes):
-    until(lambda: sum(line in each.read_text() for each in files.glob("seen.*")) >= processes)
-    assert len(list(files.glob("seen.*"))) == processes
+def wait_until_all_have(directory, line, processes):
+    until(lambda: sum(line in each.read_text() for each in directory.glob("seen.*")) >= processes)
+    assert len(list(directory.glob("seen.*"))) == processes
 
 
-def check_web_server(files, server, processes):
+def check_web_server(directory, server, processes):
     """Check that workers receive messages both before and after their first client call."""
-    wait_until_all_have(files, "subscribed", processes)
-    with Client(files / "state") as client:
+    wait_until_all_have(directory, "subscribed", processes)
+    with Client(directory / "state") as client:
         client.broadcast(b"outside", "news")
-    wait_until_all_have(files, "outside", processes)
+    wait_until_all_have(directory, "outside", processes)
     assert server.ask("/") == (200, "done")
-    wait_until_all_have(files, "inside", processes)
+    wait_until_all_have(directory, "inside", processes)
 
 
 @pytest.mark.parametrize("preload", ["", "--preload"])
 @pytest.mark.parametrize("kind", ["sync", "gthread --threads 4", "gevent"])
-def test_gunicorn(files, kind, preload):
-    with hosted(files, f"gunicorn -w 2 -k {kind} {preload} app:app", SERVICE) as server:
-        check_web_server(files, server, 3 if preload else 2)
+def test_gunicorn(tmp_path, kind, preload):
+    with hosted(tmp_path, f"gunicorn -w 2 -k {kind} {preload} app:app", SERVICE) as server:
+        check_web_server(tmp_path, server, 3 if preload else 2)
 
 
-def test_gunicorn_preloads_an_app_that_applies_gevent_patches(files):
+def test_gunicorn_preloads_an_app_that_applies_gevent_patches(tmp_path):
     # The master's greenlets hardly run, so only count the workers.
     source = "from gevent import monkey; monkey.patch_all(); import os; MASTER = os.getpid()"
     source += SERVICE.replace(
         "def write(line):", "def write(line):\n    if os.getpid() == MASTER: return"
     )
-    with hosted(files, "gunicorn -w 2 -k gevent --preload app:app", source) as server:
-        check_web_server(files, server, 2)
+    with hosted(tmp_path, "gunicorn -w 2 -k gevent --preload app:app", source) as server:
+        check_web_server(tmp_path, server, 2)
 
 
 @pytest.mark.parametrize("patch", ["", "from gevent import monkey; monkey.patch_all()"])
-def test_gunicorn_master_leaves_a_durable_name_to_its_workers(files, patch):
+def test_gunicorn_master_leaves_a_durable_name_to_its_workers(tmp_path, patch):
     source = patch + SERVICE.replace("own=True", 'own=True, ack="manual"')
     source += "\nopen('master', 'w').write(str(os.getpid())); import time; time.sleep(1)"
     command = "gunicorn -w 1 -k gevent --preload app:app"
-    with hosted(files, command, source, "--set", "storage.enabled=true") as server:
-        check_web_server(files, server, 1)
-        assert not (files / f"seen.{(files / 'master').read_text()}").exists()
+    with hosted(tmp_path, command, source, store=MemoryStore()) as server:
+        check_web_server(tmp_path, server, 1)
+        assert not (tmp_path / f"seen.{(tmp_path / 'master').read_text()}").exists()
 
 
 @pytest.mark.parametrize("options", ["--master", "--master --lazy-apps", ""])
 @pytest.mark.linux
-def test_uwsgi(files, options):
-    with hosted(files, f"{UWSGI} --processes 2 --die-on-term {options}", SERVICE) as server:
-        check_web_server(files, server, 2)
+def test_uwsgi(tmp_path, options):
+    with hosted(tmp_path, f"{UWSGI} --processes 2 --die-on-term {options}", SERVICE) as server:
+        check_web_server(tmp_path, server, 2)
 
 
 @pytest.mark.parametrize("source", [OWN_HOOK + SERVICE, SERVICE + OWN_HOOK], ids=["early", "late"])
 @pytest.mark.linux
-def test_uwsgi_also_runs_the_applications_post_fork_hook(files, source):
-    with hosted(files, f"{UWSGI} --processes 2 --die-on-term --master", source) as server:
-        check_web_server(files, server, 2)
-        assert len(list(files.glob("hook.*"))) == 2
+def test_uwsgi_also_runs_the_applications_post_fork_hook(tmp_path, source):
+    with hosted(tmp_path, f"{UWSGI} --processes 2 --die-on-term --master", source) as server:
+        check_web_server(tmp_path, server, 2)
+        assert len(list(tmp_path.glob("hook.*"))) == 2
 
 
 @pytest.mark.linux
@@ -151,8 +152,8 @@ def test_uwsgi_without_threads_fails_to_load_and_names_the_option(tmp_path):
 
 
 @pytest.mark.parametrize(("pool", "processes"), [("prefork", 3), ("gevent", 1)])
-def test_celery(files, pool, processes):
-    (files / "queue").mkdir()
+def test_celery(tmp_path, pool, processes):
+    (tmp_path / "queue").mkdir()
     command = f"celery -A app:celery worker -P {pool} -c 2 -l info --without-mingle"
     # The job starts once every process has subscribed, and most of them never call the client.
     wait = f"""
@@ -163,6 +164,6 @@ def work():
         time.sleep(0.01)
     send()
 """
-    with hosted(files, command, SERVICE + wait + TASKS) as server:
+    with hosted(tmp_path, command, SERVICE + wait + TASKS) as server:
         server.wait_for("succeeded in")
-        wait_until_all_have(files, "inside", processes)
+        wait_until_all_have(tmp_path, "inside", processes)
