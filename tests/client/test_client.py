@@ -262,6 +262,16 @@ async def test_coverage_is_unknown_once_the_publishing_node_has_stopped(pki, tmp
             await receipt.covered(1)
 
 
+@pytest.fixture
+def late_answers(monkeypatch):
+    """Make the client wait for the node's answer to a call, however late it is.
+
+    Otherwise, a pause near a short timeout replaces the node's error with the client's `TimedOut`.
+    """
+    monkeypatch.setattr("plumtree_quic.client.transport.connection._TIMEOUT_GRACE_S", WAIT_S)
+
+
+@pytest.mark.usefixtures("late_answers")
 async def test_calls_wait_for_the_next_node_when_this_one_leaves(pki, tmp_path):
     async with AsyncClient(tmp_path, timeout=WAIT_S) as client:
         async with nodes.node(pki) as node:
@@ -323,6 +333,7 @@ def test_call_without_a_node_fails_and_sends_nothing(tmp_path):
         Client(tmp_path, timeout=0.1).broadcast(b"lost")
 
 
+@pytest.mark.usefixtures("late_answers")
 async def test_requests_reach_other_members_and_return_their_errors(pki, tmp_path):
     async with serving(pki, tmp_path) as a, nodes.node(pki, "b") as b:
 

@@ -108,7 +108,10 @@ async def test_running_subscriber_can_publish_and_ack_during_close(node, tmp_pat
     client = (Client if shape == "Client" else AsyncClient)(tmp_path)
     loop, entered, may_return = asyncio.get_running_loop(), threading.Event(), threading.Event()
 
+    threads = []
+
     def handle(message):
+        threads.append(workers.current_worker.get())
         entered.set()
         may_return.wait(WAIT_S)
         asyncio.run_coroutine_threadsafe(call(client, "broadcast", b"", "done"), loop).result()
@@ -125,7 +128,9 @@ async def test_running_subscriber_can_publish_and_ack_during_close(node, tmp_pat
         await call(client, "broadcast_many", [b"first", b"second"], "a")
         await until(entered.is_set)
         closed = asyncio.create_task(call(client, "close"))
-        await asyncio.sleep(0.1)
+        if shape == "Client":  # its `close` runs in another thread, which may start late
+            await until(threads[0].is_stopped)
+        await asyncio.sleep(0.1)  # time for a faulty `close` to disconnect
         may_return.set()
         await closed
         await read(done)

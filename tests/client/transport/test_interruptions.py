@@ -137,9 +137,15 @@ def stop(*_):
     thread.start()
     thread.join()
     client.close()
+def interrupt():
+    with Client(sys.argv[1], timeout=50) as observer:
+        while observer.request_any(b"", handler="running") != b"1":
+            pass
+    with client._connections[os.getpid()].driver._lock:
+        pass  # the main thread has finished sending, and now only waits
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGALRM)
 signal.signal(signal.SIGALRM, stop)
-client.health()
-signal.setitimer(signal.ITIMER_REAL, 0.2)
+threading.Thread(target=interrupt).start()
 try:
     client.request_any(b"", handler="slow")
 except ReplyLost:
