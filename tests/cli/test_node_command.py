@@ -36,6 +36,7 @@ from tests.rigs.terminals import (
 from tests.rigs.waiting import SPARE_HOST, WAIT_S, until
 
 
+@pytest.mark.slow
 def test_three_node_processes_form_a_chat(files):
     common = ("node", "--listen", "127.0.0.1:0", "--print", "--stdin")
     with terminal(*common, *identity(files, "a")) as a:
@@ -162,6 +163,7 @@ async def test_subscribe_own_receives_messages_from_local_clients(pki, tmp_path,
     assert "one coffee" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_publish_subscribe_status_and_leave_use_the_socket(files, capsys):
     at_a, at_b = (("--state-dir", str(files / name)) for name in ("sa", "sb"))
     with (

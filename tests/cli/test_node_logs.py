@@ -82,6 +82,7 @@ def address_of(node):
     raise AssertionError
 
 
+@pytest.mark.slow
 def test_logs_contain_no_payload_key_or_password(files):
     secret = {"PLUMTREE_KEY_PASSWORD": PASSWORD}
     arguments = ("--log-format", "json", "--stdin", "--set", "max_message_size=4096")

@@ -43,6 +43,7 @@ def test_leave_meets_shutdown_timeout_despite_a_silent_peer(files):
     assert "forced exit" not in a.text
 
 
+@pytest.mark.slow
 def test_second_signal_forces_an_exit_and_reports_unsent_bytes(files):
     with node_with_stopped_peer(files, "300s") as a:
         a.process.send_signal(signal.SIGTERM)
