@@ -1,5 +1,6 @@
 """Fixtures that run the released versions, whose wheels are in this directory."""
 
+import functools
 import os
 import re
 import subprocess
@@ -35,7 +36,14 @@ def release(request):
 @pytest.fixture(scope="session")
 def released(release, tmp_path_factory):
     """The environment for a process that runs `release`."""
-    unpacked = tmp_path_factory.mktemp("released")
+    return _unpack(release, tmp_path_factory.getbasetemp())
+
+
+# pytest drops a fixture's value whenever its parameter changes. Each new copy of a release would
+# have to be compiled again.
+@functools.cache
+def _unpack(release, directory):
+    unpacked = directory / f"released-{release}"
     with zipfile.ZipFile(HERE / f"plumtree_quic-{release}-py3-none-any.whl") as wheel:
         wheel.extractall(unpacked)
     path, aioquic_series = str(unpacked), "1.9"

@@ -119,26 +119,24 @@ async def test_old_and_new_nodes_interoperate_through_a_rolling_upgrade(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dialer", ["old", "new"])
 async def test_links_with_a_release_use_its_best_key_exchange_in_both_directions(
-    release, released, current, tmp_path, cluster, dialer
+    release, released, current, tmp_path, cluster
 ):
     ca = DevCa.create(tmp_path / "ca")
-    for name in ("old", "new", "other"):
+    for name in ("old-seed", "new", "old-joiner", "other"):
         ca.issue(name)
-    if dialer == "old":
-        new = await cluster("new", current)
-        await cluster("old", released, new.address)
-    else:
-        old = await cluster("old", released)
-        new = await cluster("new", current, old.address)
+    seed = await cluster("old-seed", released)
+    new = await cluster("new", current, seed.address)
+    await cluster("old-joiner", released, new.address)
     await cluster("other", current, new.address)
-    for name in ("old", "other"):
+    for name in ("old-seed", "old-joiner", "other"):
         cluster.running[name].send("publish hello")
         await new.expect(delivery_lines(name, "hello"))
     new.send("groups")
     best = "X25519" if release in ("0.1.0", "0.2.0") else "X25519MLKEM768"
-    await new.expect({f"group old {best}", "group other X25519MLKEM768"})
+    await new.expect(
+        {f"group old-seed {best}", f"group old-joiner {best}", "group other X25519MLKEM768"}
+    )
 
 
 @pytest.mark.slow

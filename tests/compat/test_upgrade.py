@@ -2,13 +2,16 @@
 
 import pytest
 
+from tests.compat.conftest import RELEASES
 from tests.soak.log_checker import broken_rules
 from tests.soak.rolling import Plan
 from tests.soak.upgrade import run
 
 
 @pytest.mark.slow
-async def test_upgrade_and_switch_to_instances_under_load_lose_nothing(released):
-    record = await run(Plan(nodes=3, rate=50.0, rounds=2), released, print)
+async def test_upgrade_and_switch_to_instances_under_load_lose_nothing(release, released):
+    # The second round enables `instance`. By then, no node runs the release any longer.
+    rounds = 2 if release == RELEASES[-1] else 1
+    record = await run(Plan(nodes=3, rate=50.0, rounds=rounds), released, print)
     assert broken_rules(record) == []
-    assert record.figures["starts"] == 9
+    assert record.figures["starts"] == 3 * (1 + rounds)
