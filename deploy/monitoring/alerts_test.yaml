@@ -234,9 +234,9 @@ tests:
     interval: 1m
     input_series:
       - series: 'plumtree_certificate_issued_timestamp_seconds{job="c", instance="year"}'
-        values: "-30000000x3000"
+        values: "-30000000x70"
       - series: 'plumtree_certificate_expiry_timestamp_seconds{job="c", instance="year"}'
-        values: "691200x3000"
+        values: "608100x70"  # 7 days and 55 minutes
       - series: 'plumtree_certificate_issued_timestamp_seconds{job="c", instance="hour"}'
         values: "0x60"
       - series: 'plumtree_certificate_expiry_timestamp_seconds{job="c", instance="hour"}'
@@ -253,13 +253,13 @@ tests:
               runbook: docs/monitoring.md#plumtreecertificateends
               summary: "The certificate of hour expires in 10m 0s"
               description: "Renew the certificate. The node reloads it without a restart."
-      - eval_time: 48h
+      - eval_time: 70m
         alertname: PlumtreeCertificateEnds
         exp_alerts:
           - exp_labels: {severity: warning, job: c, instance: year}
             exp_annotations:
               runbook: docs/monitoring.md#plumtreecertificateends
-              summary: "The certificate of year expires in 6d 0h 0m 0s"
+              summary: "The certificate of year expires in 6d 23h 45m 0s"
               description: "Renew the certificate. The node reloads it without a restart."
 
   - name: a briefly degraded node does not fire, but an unhealthy one does
