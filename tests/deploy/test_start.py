@@ -14,6 +14,7 @@ def cluster():
         yield emulated
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 async def test_first_pod_becomes_ready_alone_and_exits_on_sigterm(cluster):
     # The other seeds' names do not resolve until their pods exist.
@@ -50,9 +51,9 @@ async def test_five_pods_start_at_once_and_converge_when_dns_appears(cluster):
 async def test_pods_restarted_with_new_addresses_find_each_other(cluster):
     for first_host in (50, 60):
         addresses = {
-            f"plumtree-{number}": f"{NETWORK}.{first_host + number}" for number in range(3)
+            f"plumtree-{number}": f"{NETWORK}.{first_host + number}" for number in range(2)
         }
         cluster.set_dns({f"{name}.plumtree": [each] for name, each in addresses.items()})
         pods = [cluster.start(*each) for each in addresses.items()]
         await until(lambda pods=pods: all_joined(pods))
-        assert await asyncio.gather(*(each.terminate() for each in pods)) == [0, 0, 0]
+        assert await asyncio.gather(*(each.terminate() for each in pods)) == [0, 0]

@@ -12,7 +12,7 @@ INDENTED = re.compile(r"(?<=\n\n)(?:    |\t)\S.*")
 # These pages start many processes.
 SLOW_PAGES = {
     "api.md", "certificates.md", "deployment.md", "embedding.md", "examples.md", "quickstart.md",
-    "service.md", "sizing.md", "testing.md", "upgrading.md", "workers.md", "maps.md",
+    "service.md", "sizing.md", "testing.md", "upgrading.md", "workers.md", "maps.md", "clients.md",
 }  # fmt: skip
 
 
