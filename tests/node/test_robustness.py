@@ -679,7 +679,7 @@ async def test_shed_link_closes_as_overloaded_and_causes_no_suspicion(pki):
         assert {member.state for member in c.members()} == {MemberState.ALIVE}
 
 
-@pytest.mark.slow
+@virtual
 async def test_shed_joiner_tries_the_suggested_peers_until_one_has_capacity(pki, monkeypatch):
     async with cluster(pki, "ab") as (a, b):
         cores = [inside.core(each) for each in (a, b)]

@@ -12,6 +12,7 @@ from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.proto.effects import CaughtUp, FellBehind, MemberLagging
 from tests.rigs import inside
 from tests.rigs.nodes import cluster, node
+from tests.rigs.private import virtual
 from tests.rigs.waiting import until
 
 B = NodeId("spiffe://test/node/b")
@@ -37,7 +38,8 @@ async def publishing(publisher):
     await asyncio.gather(task, return_exceptions=True)
 
 
-@pytest.mark.slow
+@pytest.mark.parametrize("packet_engine", ["auto"], indirect=True)
+@virtual
 async def test_health_names_a_lagging_member_until_it_catches_up(pki, monkeypatch):
     async with cluster(pki, "ab", PlumtreeConfig.lan(message_cache_ttl=2.0)) as (a, b):
         receive = inside.core(b).receive

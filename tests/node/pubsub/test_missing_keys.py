@@ -443,8 +443,9 @@ async def test_late_key_reaches_only_unordered_subscriptions_that_read_the_store
             (publisher.id, "pay.eu")
         ]
         allow()
+        await asyncio.sleep(300)
         for messages in (durable, replay):
-            assert payloads(await take_all(messages, 300)) == [b"open", payload]
+            assert payloads(await take_all(messages)) == [b"open", payload]
         assert payloads(await take_all(live)) == [b"open"]
         assert await take_all(fifo) == []
         assert lost(reader) == 1

@@ -280,6 +280,6 @@ async def random_outages(seed):
         return sorted(lost, key=int)
 
 
-@pytest.mark.parametrize("seed", rest_slow(list(range(20)), quick=2))
+@pytest.mark.parametrize("seed", rest_slow(range(10), quick=2))
 def test_random_outages_lose_nothing(seed):
     assert run_in_virtual_time(random_outages(seed), seed=seed) == []

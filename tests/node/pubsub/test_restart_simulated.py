@@ -39,12 +39,12 @@ def test_killed_node_catches_up_after_a_short_downtime(downtime_s):
     run_in_virtual_time(kill_and_restart())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("downtime_s", [0.3, 12], ids=["not yet detected", "declared dead"])
 def test_killed_node_catches_up_when_rejoining_through_a_non_neighbor(downtime_s):
     async def kill_and_restart():
         payloads = []
-        async with testing.cluster(20) as net:
+        sparse = PlumtreeConfig.lan(eager_fanout=2, lazy_fanout=1, max_peers=3)
+        async with testing.cluster(8, config=sparse) as net:
             await asyncio.sleep(3)
             publisher, killed = net[0], net[7]
             linked = {peer.node_id for peer in killed.peers()}

@@ -7,9 +7,10 @@ import pytest
 
 from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs import inside
-from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import cluster, collect, node
 from tests.rigs.waiting import linked, until
+
+one_engine = pytest.mark.parametrize("packet_engine", ["auto"], indirect=True)
 
 
 def kill(victim):
@@ -26,38 +27,23 @@ async def leave(member):
     await member.shutdown()
 
 
-async def quiet_period(end=leave):
-    """Pause before stopping the node, because the most recent messages may be redelivered."""
+async def receive_earlier_messages(publisher, reader, end):
+    async with reader.subscribe() as messages:
+        for number in range(50):
+            await publisher.broadcast(b"before %d" % number)
+        await collect(messages, 50)
+    # The most recent messages before a stop may be redelivered.
     await asyncio.sleep(2.0 if end is kill else 0.6)
 
 
-@pytest.mark.parametrize(
-    ("names", "end", "order"),
-    rest_slow(
-        [
-            ("a", leave, "fifo"),
-            ("ac", kill, "unordered"),
-            ("a", leave, "unordered"),
-            ("a", kill, "fifo"),
-            ("a", kill, "unordered"),
-            ("ac", leave, "fifo"),
-            ("ac", leave, "unordered"),
-            ("ac", kill, "fifo"),
-        ],
-        quick=2,
-    ),
-)
-async def test_messages_broadcast_during_a_restart_arrive_once(pki, names, end, order):
+async def check_restart(pki, names, end, order, *, has_earlier_messages):
     async with cluster(pki, names) as others:
         first = node(pki, "b")
         await first.start()
         await first.join([others[0].address])
         await linked([*others, first])
-        async with first.subscribe() as messages:
-            for number in range(50):
-                await others[-1].broadcast(b"before %d" % number)
-            await collect(messages, 50)
-        await quiet_period(end)
+        if has_earlier_messages:
+            await receive_earlier_messages(others[-1], first, end)
         if (ending := end(first)) is not None:
             await ending
         missed = [b"meanwhile %d" % number for number in range(2_000)]
@@ -71,6 +57,20 @@ async def test_messages_broadcast_during_a_restart_arrive_once(pki, names, end, 
             assert sorted(got) == sorted([*missed, b"after"])
             if order == "fifo":
                 assert got == [*missed, b"after"]
+
+
+@one_engine
+@pytest.mark.parametrize("order", ["fifo", "unordered"])
+@pytest.mark.parametrize("end", [leave, kill])
+@pytest.mark.parametrize("names", ["a", "ac"])
+def test_messages_broadcast_during_a_restart_arrive_once(pki, names, end, order):
+    run_in_virtual_time(check_restart(pki, names, end, order, has_earlier_messages=True))
+
+
+@pytest.mark.parametrize(("names", "end"), [("a", leave), ("ac", kill)])
+async def test_restarted_node_catches_up_over_real_sockets(pki, names, end):
+    # Which earlier messages are redelivered would depend on scheduling.
+    await check_restart(pki, names, end, "fifo", has_earlier_messages=False)
 
 
 def has_baseline(member):
