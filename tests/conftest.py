@@ -66,7 +66,6 @@ class OnUvloop:
 
 def pytest_addoption(parser):
     parser.addoption("--uvloop", action="store_true", help="run only the async tests, on uvloop")
-    parser.addoption("--soak", action="store_true", help="run the restart tests at full length")
 
 
 def pytest_configure(config):

@@ -3,9 +3,9 @@
     python -m tests.e2e.durable_worker publisher FOLDER NAME
     python -m tests.e2e.durable_worker replica FOLDER NAME SEED
 
-Each prints its address once it is ready. The publisher starts to publish when it reads a line, and
-stops at the next. Each process appends the payloads that it has published or handled to a file of
-its own, unbuffered, so that the record survives SIGKILL.
+Each prints its address once it is ready. Each line on the publisher's input starts or stops its
+publishing. Each process appends the payloads that it has published or handled to a file of its own,
+unbuffered, so that the record survives SIGKILL.
 """
 
 import asyncio
@@ -49,27 +49,30 @@ def run_publisher(folder, name):
     store = SqliteStore(folder / "messages.db", retention_s=3_600, messages_max=1_000_000)
     node = make_node(folder, "web", store=store)
     record = open_record(folder / f"{name}.accepted")
+    numbers = itertools.count()
 
     async def publish(payload):
         await node.broadcast(payload, TOPIC)
         record(payload)
 
-    async def main():
-        commands = await open_stdin()
-        print(node.address, flush=True)
-        await commands.readline()
+    async def publish_until_next_line(commands):
         started_at = time.monotonic()
         # A task per message keeps the rate independent of the disk's latency.
         async with asyncio.TaskGroup() as tasks:
             stop = tasks.create_task(commands.readline())
-            for first in itertools.count(step=BURST):
-                await asyncio.sleep(started_at + first / RATE - time.monotonic())
+            for sent in itertools.count(step=BURST):
+                await asyncio.sleep(started_at + sent / RATE - time.monotonic())
                 if stop.done():
                     break
-                for number in range(first, first + BURST):
-                    tasks.create_task(publish(f"{name}:{number}".encode()))
-        print("stopped", flush=True)
-        await commands.read()
+                for _ in range(BURST):
+                    tasks.create_task(publish(f"{name}:{next(numbers)}".encode()))
+
+    async def main():
+        commands = await open_stdin()
+        print(node.address, flush=True)
+        while await commands.readline():
+            await publish_until_next_line(commands)
+            print("stopped", flush=True)
 
     node.run(main)
 

@@ -22,5 +22,6 @@ async def test_every_accepted_message_is_delivered_despite_chaos():
     assert figures["accepted"] > 0
     # On a busy machine, a process can be killed before its node has started.
     assert PLAN.nodes < figures["starts"] <= PLAN.nodes + figures["kills"]
-    assert figures["relay"]["lost"] > 0.1 * figures["relay"]["datagrams"]
-    assert figures["relay"]["cut"] > 0
+    relay = figures["relay"]
+    assert relay["cut"] > 0
+    assert relay["lost"] > 0.1 * (relay["datagrams"] - relay["cut"])

@@ -1,15 +1,12 @@
-"""A durable queue group of real processes, at 500 messages a second on a private topic.
-
-`scripts/soak restarts` runs it with five outages instead of three.
-"""
+"""A durable queue group of real processes, at up to 500 messages a second on a private topic."""
 
 import asyncio
 import contextlib
 import itertools
-import os
 import signal
 import sys
 import time
+from math import inf
 from pathlib import Path
 
 import pytest
@@ -22,6 +19,10 @@ from tests.rigs.waiting import WAIT_S
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 REPLICAS = 3
+OUTAGES = 5
+# The publisher pauses above this backlog. Otherwise replicas that get too little CPU for the full
+# rate would never catch up.
+MAX_BACKLOG = 4 * RATE
 # Each poll reads all records, so polling faster would take CPU from the processes under test.
 POLL_INTERVAL_S = 0.25
 POLICY = f"""
@@ -43,11 +44,7 @@ class Shop:
         self._numbers = itertools.count()
         self._processes = []
         self._seed = None
-        # Without cached bytecode, each process would spend seconds on compiling the package.
-        self._environment = os.environ | {
-            "PYTHONDONTWRITEBYTECODE": "",
-            "PYTHONPYCACHEPREFIX": str(folder / "bytecode"),
-        }
+        self._is_publishing = False
         self.publisher = None
         self.replicas = []
 
@@ -57,13 +54,7 @@ class Shop:
         pipe = asyncio.subprocess.PIPE
         with (self._folder / f"{name}.log").open("w") as log:
             process = await asyncio.create_subprocess_exec(
-                sys.executable,
-                *command,
-                stdin=pipe,
-                stdout=pipe,
-                stderr=log,
-                cwd=ROOT,
-                env=self._environment,
+                sys.executable, *command, stdin=pipe, stdout=pipe, stderr=log, cwd=ROOT
             )
         self._processes.append(process)
         return process
@@ -76,14 +67,15 @@ class Shop:
 
     async def start_publisher(self):
         self.publisher = await self._start("publisher")
+        self._is_publishing = False
         self._seed = await self._read_line(self.publisher)
 
-    def start_publishing(self):
-        self.publisher.stdin.write(b"\n")
-
-    async def stop_publishing(self):
-        self.publisher.stdin.write(b"\n")
-        await self._read_line(self.publisher)
+    async def set_publishing(self, is_publishing):
+        if is_publishing != self._is_publishing:
+            self._is_publishing = is_publishing
+            self.publisher.stdin.write(b"\n")
+            if not is_publishing:
+                await self._read_line(self.publisher)
 
     async def start_replicas(self):
         self.replicas = [await self._start("replica", self._seed) for _ in range(REPLICAS)]
@@ -122,16 +114,18 @@ class Shop:
     def logs(self):
         return "".join(f"{each.name}:\n{each.read_text()}" for each in self._folder.glob("*.log"))
 
-    async def until(self, condition):
+    async def until(self, condition, max_backlog=MAX_BACKLOG):
+        """Wait for `condition`, and publish while the backlog is below `max_backlog`."""
         deadline = time.monotonic() + WAIT_S
         while not condition():
+            await self.set_publishing(len(self.lost()) < max_backlog)
             assert time.monotonic() < deadline, f"{len(self.lost())} unhandled\n{self.logs()}"
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def accept_more(self):
         """Wait until the publisher has accepted another second's worth of messages."""
         target = len(self.accepted()) + RATE
-        await self.until(lambda: len(self.accepted()) >= target)
+        await self.until(lambda: len(self.accepted()) >= target, max_backlog=inf)
 
     async def handle_some(self):
         before = len(self.calls())
@@ -153,25 +147,19 @@ async def shop(tmp_path):
         await shop.close()
 
 
-async def test_no_accepted_message_is_lost_when_all_replicas_and_the_publisher_are_killed(
-    shop, pytestconfig
-):
-    outages = 5 if pytestconfig.getoption("soak") else 3
+async def test_no_accepted_message_is_lost_when_all_replicas_and_the_publisher_are_killed(shop):
     await shop.start_publisher()
     await shop.start_replicas()
     await shop.wait_until_ready()
-    shop.start_publishing()
-    started_at = time.monotonic()
     await shop.handle_new()
 
-    for outage in range(outages):
+    for outage in range(OUTAGES):
         await shop.kill(*shop.replicas)
         await shop.accept_more()
-        if outage == outages // 2:
+        if outage == OUTAGES // 2:
             # No process is left, so the backlog, its keys and the position must come from disk.
             await shop.kill(shop.publisher)
             await shop.start_publisher()
-            shop.start_publishing()
             await shop.accept_more()
         await shop.start_replicas()
         # Kills alternate between replicas that have caught up and ones that have just begun.
@@ -179,13 +167,12 @@ async def test_no_accepted_message_is_lost_when_all_replicas_and_the_publisher_a
         if outage % 2 == 0:
             await shop.handle_new()
 
-    await shop.stop_publishing()
-    elapsed_s = time.monotonic() - started_at
-    await shop.until(lambda: not shop.lost())
+    await shop.set_publishing(False)
+    await shop.until(lambda: not shop.lost(), max_backlog=0)
     await shop.kill(shop.publisher, *shop.replicas)
 
     accepted = shop.accepted()
     calls = shop.calls()
     repeats = len(calls) - len(set(calls))
-    print(f"{len(accepted):,} accepted in {elapsed_s:.0f} s, none lost, {repeats:,} repeated calls")
+    print(f"{len(accepted):,} accepted, none lost, {repeats:,} repeated calls")
     assert "Traceback" not in shop.logs(), shop.logs()

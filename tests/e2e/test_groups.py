@@ -1,11 +1,10 @@
-"""A queue group of real processes, at 500 messages a second."""
+"""A queue group of real processes, at up to 500 messages a second."""
 
 import asyncio
 import contextlib
 import itertools
 import signal
 import time
-from collections import Counter
 
 import pytest
 
@@ -15,6 +14,10 @@ from tests.rigs.waiting import WAIT_S
 
 pytestmark = pytest.mark.slow
 RATE = 500
+# Messages that are published together share a signature, which saves most of the test's CPU time.
+BURST = 10
+# The publisher pauses above this backlog, so that replicas that are short of CPU still catch up.
+MAX_BACKLOG = 2 * RATE
 REPLICA = """
 import asyncio, os, sys
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig
@@ -49,14 +52,18 @@ class Shop:
         async with asyncio.timeout(WAIT_S):
             assert await process.stdout.readline(), await process.stderr.read()
 
+    def _handled(self):
+        return (self._folder / "handled").read_bytes().split()
+
     @contextlib.asynccontextmanager
     async def traffic(self):
         async def publish():
-            started_at = time.monotonic()
             while not stop.is_set():
-                await self._publisher.broadcast(b"%d" % self._sent, "orders")
-                self._sent += 1
-                await asyncio.sleep(started_at + self._sent / RATE - time.monotonic())
+                if self._sent - len(self._handled()) < MAX_BACKLOG:
+                    payloads = [b"%d" % (self._sent + offset) for offset in range(BURST)]
+                    await self._publisher.broadcast_many(payloads, "orders")
+                    self._sent += BURST
+                await asyncio.sleep(BURST / RATE)
 
         stop = asyncio.Event()
         task = asyncio.create_task(publish())
@@ -70,18 +77,15 @@ class Shop:
 
     async def lost_and_twice(self):
         """Wait for all messages, stop the replicas, and count."""
-
-        def counts():
-            return Counter((self._folder / "handled").read_bytes().split())
-
-        deadline = time.monotonic() + 60.0
-        while len(counts()) < self._sent and time.monotonic() < deadline:
+        deadline = time.monotonic() + WAIT_S
+        while len(set(self._handled())) < self._sent and time.monotonic() < deadline:
             await asyncio.sleep(0.2)
         for process in self.processes:
             with contextlib.suppress(ProcessLookupError):
                 process.terminate()
             await process.wait()
-        return self._sent - len(counts()), counts().total() - len(counts())
+        handled = self._handled()
+        return self._sent - len(set(handled)), len(handled) - len(set(handled))
 
 
 @pytest.fixture

@@ -1,7 +1,4 @@
-"""Rolling restarts of a FastAPI service whose routes, handlers and subscribers read a map.
-
-`scripts/soak restarts` runs 20 of them instead of three.
-"""
+"""Rolling restarts of a FastAPI service whose routes, handlers and subscribers read a map."""
 
 import asyncio
 import multiprocessing
@@ -16,6 +13,7 @@ from tests.rigs import map_service
 from tests.rigs.waiting import WAIT_S
 
 pytestmark = pytest.mark.slow
+RESTARTS = 20
 
 
 class Replica:
@@ -51,8 +49,7 @@ class Replica:
         return self.path.with_suffix(".out").read_text().splitlines()
 
 
-async def test_rolling_restarts_cause_no_error(tmp_path, pytestconfig):
-    restarts = 20 if pytestconfig.getoption("soak") else 3
+async def test_rolling_restarts_cause_no_error(tmp_path):
     ca = DevCa.create(tmp_path / "ca")
     ca.issue("web")
     ca.issue("shop")
@@ -82,16 +79,16 @@ async def test_rolling_restarts_cause_no_error(tmp_path, pytestconfig):
             await start_replica()
             async with asyncio.TaskGroup() as tasks:
                 sent = tasks.create_task(load())
-                for index in range(restarts):
+                for index in range(RESTARTS):
                     await start_replica()
                     lines.update(await replicas[index].stop())
                 is_done.set()
             await shop.drain()
-            for replica in replicas[restarts:]:
+            for replica in replicas[RESTARTS:]:
                 lines.update(await replica.stop())
         finally:
             for replica in replicas:
                 replica.process.kill()
                 replica.process.join()
-    assert lines.pop("subscriber on") >= sent.result() > restarts
+    assert lines.pop("subscriber on") >= sent.result() > RESTARTS
     assert lines.keys() == {f"{number} on" for number in range(sent.result())}

@@ -10,6 +10,7 @@ import math
 import random
 import sys
 import time
+from collections import Counter
 
 import attrs
 
@@ -122,12 +123,17 @@ class _Chaos(Fleet):
         await self.assign_addresses()
         await self.start()
         await self.relay.call("faults", loss=LOSS, delay_s=DELAY_S, jitter_s=JITTER_S)
+        counts_before = await self.relay_counts()
         self.publish_all()
         self.report(f"faults: {plan.duration_s:g} s")
         self.partitions = []
         await self.apply_faults(fault_schedule(plan, self.record.names))
+        self.record.figures["relay"] = dict(await self.relay_counts() - counts_before)
         self.report("recovery: no faults, all nodes running, no publishing")
         await self.recover()
+
+    async def relay_counts(self):
+        return Counter((await self.relay.call("counts"))["counts"])
 
     async def apply_faults(self, faults):
         started = time.monotonic()
@@ -177,7 +183,6 @@ class _Chaos(Fleet):
     async def recover(self):
         self.partitions.clear()
         await self.relay.call("heal")
-        self.record.figures["relay"] = (await self.relay.call("counts"))["counts"]
         await self.relay.call("faults")
         self.publishing = False
         for name in self.record.names:
