@@ -13,7 +13,9 @@ import pytest
 from hypothesis import HealthCheck, settings
 from pytest_asyncio import is_async_test
 
+from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs.pki import Pki
+from tests.rigs.virtual_time import START_TIME
 
 # Shells start background jobs with SIGINT ignored, and the commands under test would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -32,6 +34,9 @@ settings.register_profile(
     "any machine", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("any machine")
+
+# With a fixed date, a test in virtual time has the same outcome in every run.
+run_in_virtual_time.__kwdefaults__["start_time"] = START_TIME
 
 
 @pytest.fixture(scope="module")

@@ -29,9 +29,6 @@ _T = TypeVar("_T")
 MAX_BUSY_ITERATIONS = 1_000_000
 # The virtual time that a canceled test gets to shut down its nodes.
 CLEANUP_TIMEOUT_S = 60.0
-# What `time.time()` returns when a test begins (June 2025). A node's epoch is its start time, and
-# hashes of it decide, for example, which replica of a group gets a message.
-DEFAULT_START_TIME = 1_750_000_000.0
 # An idle LAN.
 LAN_CONDITIONS = NetworkConditions(latency_s=(0.0002, 0.0008), jitter_s=0.0001)
 
@@ -217,13 +214,13 @@ def run_in_virtual_time(
     *,
     seed: int = 0,
     timeout: float | None = 7200.0,
-    start_time: float = DEFAULT_START_TIME,
+    start_time: float | None = None,
 ) -> _T:
     """Like `asyncio.run`, but on an event loop whose clock jumps ahead instead of waiting.
 
-    Two runs with the same seed have the same events at the same times. Keys and nonces stay random.
-    Threads take turns, unless one needs more than 1 s of real time for its turn, or continues
-    without waiting for a call that it made to the loop.
+    Two runs with the same `seed` and `start_time` have the same events at the same times. Keys and
+    nonces stay random. Threads take turns, unless one needs more than 1 s of real time for its
+    turn, or continues without waiting for a call that it made to the loop.
 
     Every `Node` started in `main`, including those from `cluster`, uses a simulated network, which
     a `BlockingNode` cannot join. Instances of one identity each need their own `listen` address.
@@ -239,8 +236,8 @@ def run_in_virtual_time(
         seed: seeds the network, the nodes and the `random` module.
         timeout: the limit on total virtual time, in seconds. With None there is no limit, and a
             test that runs nodes may never finish.
-        start_time: what `time.time()` returns at first, by default a fixed date in June 2025. Pass
-            `time.time()` to start at the real date, and get a different run each time.
+        start_time: what `time.time()` returns at first, by default the real time. It sets the
+            nodes' epochs, whose hashes decide, for example, which replica gets a message.
 
     Raises:
         TimedOut: `main` deadlocked or exceeded `timeout` (the traceback shows where), a thread ran
@@ -258,6 +255,8 @@ def run_in_virtual_time(
             )
         if not isinstance(seed, int):
             raise invalid_argument("seed", seed, "an integer")
+        if start_time is None:
+            start_time = int(time.time())  # whole seconds, so that rounding is the same in each run
         if not isinstance(start_time, int | float) or not 0 < start_time < inf:
             raise invalid_argument("start_time", start_time, "a Unix timestamp")
         timeout_s = check_timeout(timeout)

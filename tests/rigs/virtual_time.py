@@ -3,6 +3,9 @@
 import asyncio
 import selectors
 
+# The date at which `run_in_virtual_time` starts in this project's tests (June 2025).
+START_TIME = 1_750_000_000.0
+
 
 class _Selector(selectors.DefaultSelector):
     now = 1_000.0

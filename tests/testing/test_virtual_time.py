@@ -109,18 +109,19 @@ def test_same_seed_reproduces_a_run_with_threaded_callbacks():
         assert run_in_virtual_time(observe_threads(), seed=1) == first
 
 
-def test_wall_clock_starts_at_the_same_date_in_every_run(monkeypatch):
+def test_wall_clock_starts_at_start_time_or_else_at_the_real_date(monkeypatch):
     async def clocks():
         async with cluster(1) as (node,):
             return time.time(), inside.driver(node).epoch
 
-    first = run_in_virtual_time(clocks())
+    first = run_in_virtual_time(clocks(), start_time=2e9)
+    assert first[0] == pytest.approx(2e9, abs=10)
     monkeypatch.setattr(time, "time", lambda: 4e9)
-    assert run_in_virtual_time(clocks()) == first
-    assert run_in_virtual_time(clocks(), start_time=2e9)[0] == pytest.approx(2e9, abs=10)
+    assert run_in_virtual_time(clocks(), start_time=2e9) == first
+    assert run_in_virtual_time(clocks(), start_time=None)[0] == pytest.approx(4e9, abs=10)
 
 
-@pytest.mark.parametrize("start_time", [None, "now", -1.0, float("nan"), float("inf")])
+@pytest.mark.parametrize("start_time", ["now", -1.0, float("nan"), float("inf")])
 def test_invalid_start_time_is_rejected(start_time):
     with pytest.raises(ConfigError, match="start_time"):
         run_in_virtual_time(asyncio.sleep(0), start_time=start_time)
@@ -379,7 +380,7 @@ def test_real_clocks_are_restored_afterwards():
         await asyncio.sleep(7000)
         return time.time()
 
-    later = run_in_virtual_time(sleep(), start_time=time.time())
+    later = run_in_virtual_time(sleep(), start_time=None)
     now = datetime.datetime.now().timestamp()
     assert later - now > 6000
     assert abs(time.time() - now) < 1000

@@ -9,6 +9,7 @@ from plumtree_quic import Node
 from plumtree_quic.sim.network import Network
 from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs.map_fleet import fleet_of
+from tests.rigs.virtual_time import START_TIME
 from tests.soak.system.maps import KEYS
 
 
@@ -54,7 +55,7 @@ def idle_traffic(copies, writers, window_s=30.0):
             return without, await measure(), opening
 
     with mock.patch.object(Network, "__init__", create):
-        return run_in_virtual_time(main())
+        return run_in_virtual_time(main(), start_time=START_TIME)
 
 
 def main(copies, writers):

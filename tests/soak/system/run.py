@@ -9,7 +9,7 @@ from pathlib import Path
 import attrs
 
 from plumtree_quic.testing import cluster, run_in_virtual_time
-from plumtree_quic.testing.virtual_time import DEFAULT_START_TIME
+from tests.rigs.virtual_time import START_TIME
 from tests.soak.system import checks, losses, renewal
 from tests.soak.system.blackouts import Blackouts
 from tests.soak.system.deployment import Deployment
@@ -152,7 +152,7 @@ def run(plan, script=random_script, on_trace_line=None):
     history = History(plan)
     trace = Trace(plan, on_trace_line)
     violations = []
-    start_time = renewal.WALL_CLOCK if "renewal" in plan else DEFAULT_START_TIME
+    start_time = renewal.WALL_CLOCK if "renewal" in plan else START_TIME
 
     async def main(directory):
         async with cluster(0) as net:
