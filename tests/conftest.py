@@ -35,7 +35,7 @@ settings.register_profile(
 )
 settings.load_profile("any machine")
 
-# With a fixed date, a test in virtual time has the same outcome in every run.
+# With a start time, a test in virtual time has the same outcome in every run.
 run_in_virtual_time.__kwdefaults__["start_time"] = START_TIME
 
 

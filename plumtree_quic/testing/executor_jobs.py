@@ -63,8 +63,14 @@ thread_state = ThreadState()
 
 @attrs.define(eq=False)
 class JobTracker:
-    """Tracks one loop's executor jobs. `is_collecting` is true while the loop waits for them."""
+    """Tracks one loop's executor jobs.
 
+    Attributes:
+        takes_turns: if false, the jobs of one loop iteration overlap with it and with each other.
+        is_collecting: true while the loop waits for jobs.
+    """
+
+    takes_turns: bool
     is_collecting: bool = False
     # In order of submission.
     _jobs: dict[Job, None] = attrs.field(factory=dict)
@@ -107,7 +113,7 @@ class JobTracker:
     def give_turn(self, job: Job) -> None:
         """Block the loop until the next callback of a job that has just started or resumed."""
         # Beside a slow job, this one may have to wait for a free thread, or for that job.
-        if job in self._jobs and not any(each.is_slow for each in self._jobs):
+        if self.takes_turns and job in self._jobs and not any(each.is_slow for each in self._jobs):
             self._wait_for([job])
 
     def collect(self, *, is_idle: bool) -> list[asyncio.Handle]:

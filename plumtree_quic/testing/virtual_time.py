@@ -94,14 +94,16 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     subprocess_exec = _unsupported("subprocess_exec")
     subprocess_shell = _unsupported("subprocess_shell")
 
-    def __init__(self, timeout_s: float, start_time: float) -> None:
+    def __init__(self, timeout_s: float, start_time: float | None) -> None:
+        self.jobs = JobTracker(takes_turns=start_time is not None)
+        if start_time is None:
+            start_time = int(time.time())  # whole seconds, so that rounding is the same in each run
         self.now = 1_000.0
         self._wall_offset_s = start_time - self.now
         self.abort_reason = ""
         self._timeout_s = timeout_s
         self._deadline = self.now + timeout_s
         self._busy_iterations = 0
-        self.jobs = JobTracker()
         self._thread_id = threading.get_ident()
         # The job that scheduled the currently running callback.
         self._calling_job: Job | None = None
@@ -153,7 +155,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def run_in_executor(  # type: ignore[override]
         self, executor: Executor | None, func: Callable[..., _T], *args: Any
     ) -> "asyncio.Future[_T]":
-        """Run `func` in a thread, and block until it returns or waits for the loop."""
+        """Run `func` in a thread, with the clock stopped."""
         job = Job(_job_label(func, args))
         run = partial(self.jobs.run, self, job, func)
         future = self.jobs.track(job, partial(super().run_in_executor, executor, run, *args))
@@ -219,8 +221,8 @@ def run_in_virtual_time(
     """Like `asyncio.run`, but on an event loop whose clock jumps ahead instead of waiting.
 
     Two runs with the same `seed` and `start_time` have the same events at the same times. Keys and
-    nonces stay random. Threads take turns, unless one needs more than 1 s of real time for its
-    turn, or continues without waiting for a call that it made to the loop.
+    nonces stay random. Without `start_time`, runs also differ in the date, in the nodes' epochs,
+    and in the interleaving of threads.
 
     Every `Node` started in `main`, including those from `cluster`, uses a simulated network, which
     a `BlockingNode` cannot join. Instances of one identity each need their own `listen` address.
@@ -236,8 +238,8 @@ def run_in_virtual_time(
         seed: seeds the network, the nodes and the `random` module.
         timeout: the limit on total virtual time, in seconds. With None there is no limit, and a
             test that runs nodes may never finish.
-        start_time: what `time.time()` returns at first, by default the real time. It sets the
-            nodes' epochs, whose hashes decide, for example, which replica gets a message.
+        start_time: what `time.time()` returns at first, instead of the real time. It also makes
+            threads take turns: each runs until it returns or waits for the loop, for at most 1 s.
 
     Raises:
         TimedOut: `main` deadlocked or exceeded `timeout` (the traceback shows where), a thread ran
@@ -255,9 +257,8 @@ def run_in_virtual_time(
             )
         if not isinstance(seed, int):
             raise invalid_argument("seed", seed, "an integer")
-        if start_time is None:
-            start_time = int(time.time())  # whole seconds, so that rounding is the same in each run
-        if not isinstance(start_time, int | float) or not 0 < start_time < inf:
+        is_timestamp = isinstance(start_time, int | float) and 0 < start_time < inf
+        if start_time is not None and not is_timestamp:
             raise invalid_argument("start_time", start_time, "a Unix timestamp")
         timeout_s = check_timeout(timeout)
     except BaseException:

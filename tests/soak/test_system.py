@@ -64,6 +64,10 @@ def test_seed_keeps_every_invariant(seed):
     assert_passed(run(make_plan(seed, without=["durable", "threads"])))
 
 
+def test_synchronous_callbacks_keep_every_invariant():
+    assert_passed(run(make_plan(8, ["threads"], without=["durable"])))
+
+
 @pytest.mark.slow
 def test_saturated_links_keep_every_invariant_among_many_features():
     plan = make_plan(57, without=["durable", "threads"])

@@ -2,6 +2,7 @@
 
 import asyncio
 import datetime
+import queue
 import random
 import threading
 import time
@@ -22,6 +23,7 @@ from plumtree_quic import (
 from plumtree_quic.node.join import UNRESPONSIVE_SEEDS_WARNING_S
 from plumtree_quic.testing import cluster, fake_nodes, run_in_virtual_time
 from tests.rigs import inside
+from tests.rigs.waiting import WAIT_S
 
 
 class Prices:
@@ -107,6 +109,18 @@ def test_same_seed_reproduces_a_run_with_threaded_callbacks():
     assert len(first) == 60
     for _ in range(2):
         assert run_in_virtual_time(observe_threads(), seed=1) == first
+
+
+def test_threads_overlap_without_a_start_time(monkeypatch):
+    # Longer than the thread waits, so that it would fail if the other had to wait for its turn.
+    monkeypatch.setattr("plumtree_quic.testing.executor_jobs.SLOW_AFTER_S", 2 * WAIT_S)
+    items = queue.Queue()
+
+    async def hand_over():
+        taking = asyncio.to_thread(items.get, timeout=WAIT_S)
+        return await asyncio.gather(taking, asyncio.to_thread(items.put, 1))
+
+    assert run_in_virtual_time(hand_over(), start_time=None) == [1, None]
 
 
 def test_wall_clock_starts_at_start_time_or_else_at_the_real_date(monkeypatch):
