@@ -31,7 +31,8 @@ try:
             gaps.acquire()  # a subscriber starts with a gap
             os.kill(node.pid, signal.SIGSTOP)
             os.symlink("../spare", "run/a")
-            gaps.acquire()
+            while not gaps.acquire(timeout=0.5):
+                os.kill(node.pid, signal.SIGSTOP)  # resuming the whole test run resumes it too
             print("moved", flush=True)
         finally:
             os._exit(0)
