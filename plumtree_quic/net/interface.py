@@ -207,10 +207,13 @@ class DialFailed:
 # Not frozen, because one is created per frame and frozen classes are slow to construct.
 @attrs.define
 class FrameReceived:
-    """A frame arrived. Frames on the same lane arrive in the order they were sent."""
+    """A frame arrived. Frames on the same lane arrive in the order they were sent.
+
+    The sender is `link.peer`. It is not copied here, because a frame can be decoded before the
+    Hello that precedes it has been accepted, and only that adds the instance name.
+    """
 
     link: "LinkProtocol"
-    peer: NodeId
     message: Frame
 
 
@@ -219,7 +222,6 @@ class DatagramReceived:
     """A SWIM ping or ack arrived. Datagrams may be reordered or lost."""
 
     link: "LinkProtocol"
-    peer: NodeId
     message: Ping | Ack
 
 

@@ -7,6 +7,9 @@ import pytest
 from plumtree_quic import ConfigError, Node
 from plumtree_quic.config import Settings
 from plumtree_quic.ids import NodeId
+from plumtree_quic.messages.link import LinkWanted
+from plumtree_quic.net.link import Link
+from plumtree_quic.proto.core import Core
 from plumtree_quic.security.certs import DevCa
 from tests.rigs.effects import shows_effect_of
 from tests.rigs.nodes import node, running
@@ -95,6 +98,26 @@ async def test_auto_derives_the_name_from_the_advertised_address(pki, listen, ad
 
 
 # --- members ------------------------------------------------------------------------------------
+
+
+async def test_frames_that_arrive_with_the_hello_come_from_the_instance(pki, monkeypatch):
+    """They are decoded before the Hello is accepted, when only the certificate's ID is known."""
+    send_hello = Link.send_hello
+    receive = Core.receive
+    senders = set()
+
+    def send_two_frames(link, hello):
+        send_hello(link, hello)
+        link._sending.add(LinkWanted(hello.wanted))
+
+    def record_sender(core, peer, frame, now):
+        senders.add(peer)
+        return receive(core, peer, frame, now)
+
+    monkeypatch.setattr(Link, "send_hello", send_two_frames)
+    monkeypatch.setattr(Core, "receive", record_sender)
+    async with running(node(pki, "api", instance="a"), node(pki, "web", instance="b")) as (a, b):
+        assert senders == {a.id, b.id}
 
 
 async def test_members_can_be_filtered_by_identity(pki):
