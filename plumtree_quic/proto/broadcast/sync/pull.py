@@ -438,6 +438,11 @@ class Puller:
         if state is not None:
             state.backoff.reset()
 
+    def on_none_in_flight(self, now: float) -> None:
+        """Resume every backlog. A peer whose pages came from elsewhere sends no reply to do so."""
+        if any(link.backlog or link.truncated for link in self._links.values()):
+            self.pull_at = min(self.pull_at, max(now, self.pacer.resume_at))
+
     def on_gone(self, peer: NodeId, key: StreamKey, span: Range, now: float) -> None:
         """Record that `peer` no longer holds `span`."""
         self.on_reply(peer, now)

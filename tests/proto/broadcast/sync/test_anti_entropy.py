@@ -17,6 +17,7 @@ from plumtree_quic.messages.broadcast import (
     Digest,
     DigestEntry,
     DigestHashes,
+    Gossip,
     Graft,
     GraftEntry,
     GraftRefused,
@@ -331,6 +332,18 @@ def test_catch_up_of_100_000_messages_runs_at_link_speed(latency_s, seconds):
     # A bundle that straddles two pages is sent only once.
     assert repairs == 1_000
     assert not [e for _, e in net.events if isinstance(e, Strike)]
+
+
+@pytest.mark.parametrize("kind", [Repair, Gossip])
+def test_catch_up_continues_after_another_peer_has_served_the_window(kind):
+    window = 2 * INITIAL_PAGE_IDS
+    me = up()
+    me.receive(P[0], digest_of((1, window)), 1.0)
+    me.receive(P[1], digest_of((1, window + 10)), 1.0)
+    me.advance(1.0)
+    me.receive(P[0], kind(1, bundle(1, count=window)), 1.0)
+    effects = [effect for _, effect in run(me, 1.0 + LAN.graft_timeout, now=1.0)]
+    assert set(requested(effects)) == {(window + 1, window + 10)}
 
 
 def test_paged_requests_are_exempt_from_the_graft_rate_limit():
