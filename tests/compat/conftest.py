@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 HERE = Path(__file__).parent
-RELEASES = ("0.1.0", "0.2.0", "0.3.0")
+RELEASES = ("0.1.0", "0.2.0", "0.3.0", "0.4.0")
 # These need aioquic 1.7, which scripts/venv installs in RELEASED_LIBRARIES. Later releases use the
 # same libraries as the version under test.
 ON_OLD_AIOQUIC = ("0.1.0", "0.2.0")

@@ -28,8 +28,9 @@ async def test_stored_topic_keys_decrypt_the_stored_messages(keeper):
 
 
 @pytest.mark.parametrize("name", MAPS)
-async def test_map_file_is_loaded_with_unknown_authors(keeper, name):
+async def test_map_file_is_loaded_with_the_authors_that_it_records(keeper, release, name):
     shared_map = keeper.shared_map(name)
     await shared_map.ready()
     assert shared_map == MAPS[name]
-    assert {shared_map.entry(key).author for key in shared_map} == {None}
+    unknown = {shared_map.entry(key).author is None for key in shared_map}
+    assert unknown == {release == "0.3.0"}
