@@ -50,23 +50,36 @@ def wait_for(loop: asyncio.AbstractEventLoop, coro: Coroutine[Any, Any, _T]) -> 
             "this call would block the node's event loop: `await` the same method on the Node "
             "instead, or make the call from another thread (asyncio.to_thread)"
         )
+    errors: list[Exception] = []
+    capture = _capture_error(coro, errors)
     token = blocked_call.set(current_call.get())
     try:
-        future = asyncio.run_coroutine_threadsafe(coro, loop)
+        future = asyncio.run_coroutine_threadsafe(capture, loop)
     except RuntimeError:
+        capture.close()
         coro.close()
         raise NodeClosed("the event loop is closed")
     finally:
         blocked_call.reset(token)
     try:
-        return future.result()
+        result: _T = future.result()
     except CancelledError:
+        coro.close()  # in case it never started
         raise NodeClosed("the event loop stopped during this call")
-    finally:
-        future.cancel()  # a no-op except after Ctrl-C
-        # Break the cycle future -> exception -> traceback -> this frame, which would keep the
-        # caller's objects alive until the next garbage collection.
-        del future
+    except BaseException:  # such as Ctrl-C
+        future.cancel()
+        raise
+    if errors:
+        raise errors.pop()
+    return result
+
+
+async def _capture_error(coro: Coroutine[Any, Any, object], errors: list[Exception]) -> Any:
+    """Keep an exception out of the task, which its traceback may refer to. See user_code.py."""
+    try:
+        return await coro
+    except Exception as error:
+        errors.append(error)
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:

@@ -48,10 +48,10 @@ class Stepper:
             except BaseException as raised:
                 return None, raised
             finally:
+                error = None  # its traceback may now refer to this frame; see user_code.py
                 elapsed_s = time.monotonic() - started_at
                 if elapsed_s > BLOCKING_THRESHOLD_S:
                     self._on_blocked(elapsed_s)
-            error = None
             try:
                 yield yielded
             except GeneratorExit:

@@ -97,11 +97,16 @@ class _OneShotExecutor(Executor):
         future: Future[_T] = Future()
         future.set_running_or_notify_cancel()
 
+        # Popped, so that the frames in an exception's traceback do not refer to its future.
+        unresolved = [future]
+
         def run() -> None:
             try:
-                future.set_result(fn(*args, **kwargs))
+                result = fn(*args, **kwargs)
             except BaseException as error:
-                future.set_exception(error)
+                unresolved.pop().set_exception(error)
+            else:
+                unresolved.pop().set_result(result)
 
         thread = threading.Thread(target=run, name=self._name)
         try:
@@ -134,8 +139,11 @@ async def finish_in_thread(function: Callable[[], _T], name: str) -> _T:
     future = in_thread(function, name)
     # If this call is canceled, nobody retrieves the exception, and asyncio would log it.
     future.add_done_callback(lambda done: done.exception())
-    await wait_shielded(future, inf)
-    return future.result()
+    try:
+        await wait_shielded(future, inf)
+        return future.result()
+    finally:
+        del future  # its exception refers to this frame
 
 
 async def wait_shielded(future: asyncio.Future[_T], timeout_s: float) -> bool:
@@ -151,5 +159,8 @@ async def wait_shielded(future: asyncio.Future[_T], timeout_s: float) -> bool:
         except asyncio.CancelledError as error:
             cancellation = error
     if cancellation is not None:
-        raise cancellation
+        try:
+            raise cancellation
+        finally:
+            del cancellation  # it refers to this frame
     return future.done()

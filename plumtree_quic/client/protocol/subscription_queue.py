@@ -1,5 +1,6 @@
 """The client side of one subscription: its buffer, its state and its flow control."""
 
+import copy
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any
@@ -144,7 +145,7 @@ class SubscriptionQueue:
     def check_closed(self) -> bool:
         """Return whether the queue is closed, or raise the error that closed it."""
         if self._error is not None:
-            raise self._error.with_traceback(None)
+            raise copy.copy(self._error)  # the original would keep the reader's frames alive
         return not self.is_open
 
     def pop(self) -> "Message | None":

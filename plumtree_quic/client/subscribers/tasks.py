@@ -134,10 +134,17 @@ class SubscriberTask(SubscriberRunner):
         """Give the call a task of its own, so that it cannot cancel the supervising task."""
         if task is not self.task:
             return await super()._await(result, context, task)
-        child = asyncio.ensure_future(Stepper(result, context, self._on_blocked))
+        outcomes: list[CallOutcome] = []  # not the task's result; see concurrency/user_code.py
+
+        async def run() -> None:
+            outcomes.append(await Stepper(result, context, self._on_blocked))
+
+        child = asyncio.create_task(run())
         child.add_done_callback(lambda _: discard(result))  # in case it never started
         try:
             await asyncio.wait([child])
+            return (None, asyncio.CancelledError()) if child.cancelled() else outcomes[0]
         finally:
-            child.cancel()
-        return (None, asyncio.CancelledError()) if child.cancelled() else child.result()
+            outcomes.clear()
+            if child.cancel():
+                child.add_done_callback(lambda _: outcomes.clear())

@@ -125,6 +125,7 @@ class SubscriberThread:
             _advance(worker, self._retrier.process(message))
         elif (on_gap := self._subscriber.on_gap) and (failure := self._call(on_gap)) is not None:
             log_gap_error(self._subscriber.label, failure)
+            del failure  # see concurrency/user_code.py
 
     async def _next(
         self, worker: Worker
@@ -233,18 +234,20 @@ def _run_async(awaitable: Awaitable[object]) -> BaseException | None:
     import asyncio
 
     context = contextvars.copy_context()
+    errors: list[BaseException] = []  # not the task's result; see concurrency/user_code.py
 
-    async def capture_error() -> BaseException | None:
+    async def capture_error() -> None:
         try:
             await awaitable
-        except BaseException as error:  # returned, so that SystemExit cannot stop the loop
-            return error
-        return None
+        except BaseException as error:  # caught, so that SystemExit cannot stop the loop
+            errors.append(error)
 
-    def run() -> BaseException | None:
-        return context.run(asyncio.run, capture_error())
+    def run() -> None:
+        context.run(asyncio.run, capture_error())
 
     if workers.has_greenlets() and "gevent" in sys.modules:
         # In a greenlet, the loop would appear to be running in all other greenlets too.
-        return sys.modules["gevent"].get_hub().threadpool.apply(run)  # type: ignore[no-any-return]
-    return run()
+        sys.modules["gevent"].get_hub().threadpool.apply(run)
+    else:
+        run()
+    return errors.pop() if errors else None

@@ -5,6 +5,7 @@ subscription is a long-running call on a session, and fills a `SubscriptionQueue
 """
 
 import contextlib
+import copy
 import logging
 import math
 import os
@@ -322,7 +323,7 @@ class Connection:
             session.cancel(call)
             raise
         if call.error is not None and not call.items:
-            raise call.error.with_traceback(None)
+            raise copy.copy(call.error)  # `call` must not keep the traceback, which refers to it
         return call
 
     # --- subscriptions --------------------------------------------------------------------------
