@@ -19,6 +19,7 @@ from plumtree_quic.errors import StoreError
 from plumtree_quic.store import sqlite, sqlite_schema, sqlite_writer
 from plumtree_quic.store.contract import READERS_MAX, ReaderState
 from plumtree_quic.store.sqlite import SqliteStore
+from plumtree_quic.store.sqlite_space import DiskSpace
 from plumtree_quic.wire import parse_bundle
 from tests.rigs.broadcast import key, node
 from tests.rigs.store import Driven, FaultyConnection, opened, signed, sqlite_store, streams
@@ -361,8 +362,13 @@ def test_commit_that_drops_a_corrupt_row_reports_correct_sizes(tmp_path):
         for first in (1, 2, 3):
             store.put(signed(first))
     edit(path, "UPDATE bundles SET epoch = 'x' WHERE at = 2")
-    with closing(sqlite_schema.connect_writer(path, "full", sqlite3.connect)) as db:
-        writer = sqlite_writer.SqliteWriter(db, path, sqlite_writer.Limits(1_000.0, 10, 1 << 20))
+    with (
+        closing(sqlite_schema.connect_writer(path, "full", sqlite3.connect)) as db,
+        (tmp_path / "store.db.lock").open("wb") as lock,
+        closing(DiskSpace(db, path, lock.fileno())) as space,
+    ):
+        limits = sqlite_writer.Limits(1_000.0, 10, 1 << 20)
+        writer = sqlite_writer.SqliteWriter(db, path, limits, space)
         # The writer thread batches queued calls, so share the transaction with another call.
         outcome = writer.apply([lambda w: w.drop_corrupt(2), lambda w: w.mark_seen(O1, 4, 4)], 1)
         assert (outcome.corrupt, outcome.sizes.bundles, outcome.sizes.messages) == (1, 2, 2)
@@ -502,6 +508,28 @@ def test_writes_resume_after_a_real_disk_full_error(tmp_path, monkeypatch):
         full.clear()
         store.settle()
         assert firsts(store.read_from(1)) == [1, 2, 3]
+
+
+def test_eviction_to_make_room_is_reported_once_if_its_commit_raises(tmp_path, monkeypatch):
+    full = sqlite3.OperationalError("database or disk is full")
+    full.sqlite_errorcode = sqlite3.SQLITE_FULL
+    faults = []
+
+    def hook(when, statement):
+        if faults and when == faults[0][0] and statement == "COMMIT":
+            raise faults.pop(0)[1]
+
+    monkeypatch.setattr(FaultyConnection, "hook", staticmethod(hook))
+    monkeypatch.setattr(sqlite, "RETRY_INTERVAL_S", 0.01)
+    with opened(faulty_store(tmp_path)) as store:
+        store.put(signed(1))
+        store.settle()
+        faults += [("before", full), ("after", sqlite3.OperationalError("disk I/O error"))]
+        store.put(signed(2, signed_at=2_000_000), now_ms=2_000_000)
+        store.settle()
+        assert not faults
+        assert store.evicted == [(O1, (1, 1))]
+        assert firsts(store.read_from(1)) == [2]
 
 
 def test_moved_file_is_detected_and_writes_resume_when_it_returns(tmp_path, monkeypatch):
