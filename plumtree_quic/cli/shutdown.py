@@ -9,6 +9,7 @@ import threading
 import time
 from typing import Self
 
+from plumtree_quic.concurrency.signals import restored_in_children
 from plumtree_quic.node import Node
 from plumtree_quic.node.node import lifecycle_of
 
@@ -25,11 +26,14 @@ class SignalHandler:
 
     def __init__(self) -> None:
         self._timer: threading.Timer | None = None
+        self._exit_stack = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
+        self._exit_stack.enter_context(restored_in_children())
         return self
 
     def __exit__(self, *_: object) -> None:
+        self._exit_stack.close()
         if self._timer is not None:
             self._timer.cancel()
 

@@ -13,9 +13,10 @@ def exit_on_signals(*, is_service: bool = False) -> None:
 
     `is_service` means that a signal is the normal way to stop the command, so the exit code is 0.
     """
+    pid = os.getpid()
 
     def on_signal(signum: int, _frame: object) -> None:
-        if not is_service:
+        if not is_service or os.getpid() != pid:  # a forked child is not the service
             signal.signal(signum, signal.SIG_DFL)
             signal.raise_signal(signum)  # returns only if this process is PID 1
         # Use os._exit, because SystemExit could be swallowed, for example by a weakref callback

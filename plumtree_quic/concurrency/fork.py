@@ -17,6 +17,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, NoReturn
 
+from plumtree_quic.concurrency import signals
 from plumtree_quic.errors import LocalProtocolError
 
 OpenResource = Path | tuple[socket.SocketKind, int]
@@ -165,6 +166,9 @@ def _is_inherited(fd: int, addresses: set[object]) -> bool:
 
 
 os.register_at_fork(after_in_child=_after_fork)
+os.register_at_fork(
+    before=signals.block, after_in_parent=signals.unblock, after_in_child=signals.restore_in_child
+)
 # The last `before` hook runs first. This one must run before that of `logging` takes its lock,
 # which the holder of `setup_lock` may need.
 os.register_at_fork(

@@ -13,6 +13,7 @@ import attrs
 
 from plumtree_quic.concurrency.fork import is_disowned, setup_lock
 from plumtree_quic.concurrency.loop_thread import running_loop
+from plumtree_quic.concurrency.signals import restored_in_children
 from plumtree_quic.concurrency.stepping import call_async
 from plumtree_quic.concurrency.threads import finish_in_thread, wait_shielded
 from plumtree_quic.concurrency.user_code import (
@@ -142,7 +143,9 @@ def run(node: "Node", lifecycle: "Lifecycle", service: AdminService, main: Main 
             raise LocalProtocolError(
                 "run() cannot be called from a running event loop: use `async with` instead"
             )
-        if (error := asyncio.run(_run(node, lifecycle, service, main))) is not None:
+        with restored_in_children():
+            error = asyncio.run(_run(node, lifecycle, service, main))
+        if error is not None:
             raise error
     finally:
         discard(main)

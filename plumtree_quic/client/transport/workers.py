@@ -23,6 +23,9 @@ from contextvars import ContextVar
 from types import BuiltinFunctionType, ModuleType
 from typing import Any
 
+# Its hooks must unblock the signals before ours start threads, which inherit the signal mask.
+import plumtree_quic.concurrency.fork  # noqa: F401
+from plumtree_quic.concurrency.signals import exit_if_interrupted
 from plumtree_quic.errors import ConfigError
 
 logger = logging.getLogger("plumtree_quic")
@@ -218,6 +221,7 @@ def _resume() -> None:
         _call_after_fork(worker.start_or_defer)
 
 
+@exit_if_interrupted()
 def reset_after_fork() -> None:
     """In a newly forked child, forget the parent's threads and start the subscribers."""
     global _pid
