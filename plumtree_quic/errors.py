@@ -295,7 +295,7 @@ class NoHandler(LinkError):
 
 
 class HandlerBusy(LinkError):
-    """The member is too busy to accept the request. Retry later."""
+    """The handler's queue was full, or too long for the request's timeout. Retry later."""
 
 
 class JoinError(PlumtreeError):

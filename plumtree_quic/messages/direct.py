@@ -39,6 +39,12 @@ class DirectKind(IntEnum):
     """The sender is stopping and rejects further calls. Requires `Feature.GOAWAY`."""
     GOAWAY_ACK = 12
     """Acknowledges a GOAWAY: no more calls follow on this link."""
+    QUEUED = 13
+    """The CALL with this `seq` is waiting for a slot. Kinds 13 to 15 need `Feature.REROUTING`."""
+    WATCH = 14
+    """Has the form of a CALL, but runs nothing. It gets a REPLY once the handler has free slots."""
+    RECALL = 15
+    """Asks the receiver to reject the CALL with this `seq`, unless its handler has started."""
 
 
 class RejectReason(IntEnum):
@@ -54,6 +60,10 @@ class RejectReason(IntEnum):
     """The payload exceeds the node's size limit."""
     NOT_ALLOWED = 5
     """The node's policy denies the call. Requires `Feature.AUTHORIZATION`."""
+    SHED = 6
+    """The queued call is unlikely to finish by its deadline. Requires `Feature.REROUTING`."""
+    RECALLED = 7
+    """The caller has sent a RECALL for the queued call."""
 
 
 # These two are created for every request, and a frozen class takes three times as long to create.

@@ -120,10 +120,10 @@ async def test_requests_that_never_run_count_as_calls_too(monkeypatch, capsys):
         b.handler("price", price, concurrency=1)
         running = asyncio.create_task(a.request(b.id, b"3", handler="price"))
         await asyncio.sleep(1)
-        # Two time out in the queue, and two find it full.
+        # Two are shed from the queue, and two find it full.
         requests = (a.request(b.id, b"0", 1, handler="price") for _ in range(4))
         await asyncio.gather(running, *requests, return_exceptions=True)
-        assert samples(a, "request_failed_total") == {"price timeout": 2, "price busy": 2}
+        assert samples(a, "request_failed_total") == {"price busy": 4}
         assert status_lines(capsys, b)[0] == "handler price: calls 5, failed 4 (unanswered 4)"
 
 

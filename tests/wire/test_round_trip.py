@@ -176,6 +176,7 @@ PACKED_KINDS = (
     DirectKind.LARGE_CALL,
     DirectKind.LARGE_REPLY,
     DirectKind.PIECES_WANTED,
+    DirectKind.WATCH,
 )
 
 MESSAGES = {
@@ -294,7 +295,7 @@ MESSAGES = {
     )
     | st.builds(
         Direct,
-        st.just(DirectKind.CALL),
+        st.sampled_from([DirectKind.CALL, DirectKind.WATCH]),
         st.integers(0, wire.values.MAX_SEQ),
         calls.map(wire.pack_call),
     )

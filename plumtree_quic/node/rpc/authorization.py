@@ -32,6 +32,11 @@ class Authorization:
         """Return whether this node may send requests for `handler` to `member`."""
         return self._reloader.policy.may_serve(member, handler)
 
+    def may_answer(self, caller: NodeId, handler: str) -> bool:
+        """Return whether `reject_reason` would allow a request, without reporting anything."""
+        may_call = self._reloader.policy.may_call(caller, handler)
+        return may_call and self.may_serve(self._transport.local_id, handler)
+
     def check_may_serve(self, member: NodeId, handler: str) -> None:
         """Raise NotAllowed unless the policy allows `member` to serve `handler`."""
         policy = self._reloader.policy

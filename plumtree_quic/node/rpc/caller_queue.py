@@ -42,12 +42,11 @@ class CallerQueue(Generic[_T]):
         if not self._queues[caller]:
             del self._queues[caller]
 
-    def pop(self, is_eligible: Callable[[NodeId], bool]) -> _T | None:
-        """Remove and return the oldest item of the next eligible caller, if there is one."""
-        caller = next(filter(is_eligible, self._queues), None)
-        if caller is None:
-            return None
-        queue = self._queues[caller] = self._queues.pop(caller)  # moves the caller to the end
-        item = queue[0]
-        self.remove(caller, item)
-        return item
+    def in_turn(self, is_eligible: Callable[[NodeId], bool]) -> Iterator[_T]:
+        """Yield the items of the eligible callers, beginning with the caller whose turn it is."""
+        for caller in filter(is_eligible, self._queues):
+            yield from self._queues[caller]
+
+    def end_turn(self, caller: NodeId) -> None:
+        """Let every other caller go first. The caller must have an item."""
+        self._queues[caller] = self._queues.pop(caller)

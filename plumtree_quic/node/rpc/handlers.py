@@ -42,6 +42,7 @@ from plumtree_quic.messages.link import Feature
 from plumtree_quic.node.callbacks import check_reply, encode_failure
 from plumtree_quic.node.rpc.builtins import Builtin, Builtins
 from plumtree_quic.node.rpc.caller_queue import CallerQueue
+from plumtree_quic.node.rpc.shedding import ServiceTimes
 from plumtree_quic.observe.callback_health import SATURATED_S, CallbackIssue, CallbackMonitor
 from plumtree_quic.observe.calls import HANDLER_REASONS, CallStats
 from plumtree_quic.wire.calls import is_builtin_name
@@ -61,6 +62,8 @@ MIN_UNSENT_BYTES = 64 << 20
 """The smallest `max_unsent_bytes` of a handler: ten frozen callers with the default settings."""
 OVERDUE_S = 5.0
 """Report a handler that is still running this long after its caller stopped waiting."""
+NOTICE_S = 0.005
+"""Tell the caller that a request is queued after this long. Moving it sooner would gain nothing."""
 
 _CALL = DirectKind.CALL
 _REPLY = DirectKind.REPLY
@@ -133,6 +136,7 @@ class _Handler:
         unsent: finished requests whose responses wait for their callers to read.
         unsent_bytes: the size of those requests and responses.
         overdue: requests that are still running long after their caller stopped waiting.
+        watchers: the callers that want to know of a free slot, and the `seq` of their WATCH.
         health: recent successes, errors and stalls.
         queued_since: the monotonic time at which `waiting` became non-empty.
     """
@@ -149,6 +153,8 @@ class _Handler:
     unsent: CallerQueue["_Job"] = attrs.field(factory=CallerQueue)
     unsent_bytes: int = 0
     overdue: set["_Job"] = attrs.field(factory=set)
+    watchers: dict[NodeId, int] = attrs.field(factory=dict)
+    service_times: ServiceTimes = attrs.field(factory=ServiceTimes)
     queued_since: float = 0.0
     stats: CallStats = attrs.field(factory=partial(CallStats.zero, HANDLER_REASONS))
 
@@ -195,10 +201,13 @@ class _Job:
 
     Attributes:
         deadline: when the caller stops waiting, in event loop time.
+        waited_s: how long it was queued before it started.
+        rtt_s: the round-trip time to the caller, once the request has been queued for NOTICE_S.
         future: the running handler, and later the task that sends its response. None if queued.
         call: identifies this call of the handler function, once it has started.
         transfer: receives a large request, and reserves its memory until the handler starts.
         queue: the handler's `waiting` or `arriving`, while the request is in one of them.
+        queue_timer: tells the caller that the request is in that queue, and later sheds it.
         overdue_timer: reports a handler that keeps running after the request was abandoned.
         span: lasts until the request is answered, rejected or abandoned. None if it is not traced.
         has_failed: whether the handler's `stats` count it as failed.
@@ -209,11 +218,15 @@ class _Job:
     request: Request
     caller_state: _CallerState
     deadline: float
+    timeout_s: float
     arrived_at: float
+    waited_s: float = 0.0
+    rtt_s: float = 0.0
     future: asyncio.Future[CallOutcome] | asyncio.Task[None] | None = None
     call: UserCall | None = None
     transfer: "IncomingTransfer | None" = None
     queue: CallerQueue["_Job"] | None = None
+    queue_timer: asyncio.TimerHandle | None = None
     overdue_timer: asyncio.TimerHandle | None = None
     span: "OpenSpan | None" = None
     has_failed: bool = False
@@ -230,6 +243,8 @@ class _Job:
         """Leave the current queue, if any, and join `queue`."""
         if self.queue is not None:
             self.queue.remove(self.request.origin, self)
+        if self.queue_timer is not None:
+            self.queue_timer.cancel()
         if queue is not None:
             queue.add(self.request.origin, self)
         self.queue = queue
@@ -412,6 +427,8 @@ class Handlers:
         """Abandon the requests from a disconnected peer, since no response can reach that peer."""
         for job in [job for (caller, _), job in self._jobs.items() if caller == peer]:
             self._abandon(job)
+        for handler in self._handlers.values():
+            handler.watchers.pop(peer, None)
 
     def _send_rejection(self, peer: NodeId, seq: int, reason: RejectReason) -> None:
         self._counters.requests_refused += 1
@@ -429,7 +446,8 @@ class Handlers:
         request._asker = caller_state
         request.__class__ = Request
         deadline = self._transport.loop.time() + call.timeout_s
-        job = self._jobs[peer, seq] = _Job(handler, seq, request, caller_state, deadline, now)
+        job = _Job(handler, seq, request, caller_state, deadline, call.timeout_s, now)
+        self._jobs[peer, seq] = job
         self._timer.add(deadline)
         if call.trace and self._spans is not None:
             job.span = self._spans.serve(call.trace, call.name, peer)
@@ -446,18 +464,18 @@ class Handlers:
         return True
 
     def _start_or_queue(self, job: _Job) -> None:
-        if self.is_paused or not job.handler.has_slot_for(job.request.origin):
+        if self._can_start(job.handler, job.request.origin):
+            self._start_delayed(job)
+        else:
             if not job.handler.waiting.size:
                 job.handler.queued_since = time.monotonic()
-            job.move_to(job.handler.waiting)
-        else:
-            self._start(job)
+            self._enqueue(job, job.handler.waiting)
 
     def _receive_pieces(self, job: _Job, size: int) -> None:
         caller = job.request.origin
         job.transfer = transfer = self._transport.receive_large(caller, False, job.seq, size)
         assert transfer is not None  # `on_call` has already ruled out a duplicate.
-        job.move_to(job.handler.arriving)
+        self._enqueue(job, job.handler.arriving)
         transfer.payload.add_done_callback(lambda payload: self._on_payload(job, payload))
 
     def _on_payload(self, job: _Job, future: asyncio.Future[bytes | None]) -> None:
@@ -518,6 +536,7 @@ class Handlers:
             awaitable: Any = result
             result, error = await Stepper(awaitable, context, job.handler.on_blocked, job.future)
         self._on_outcome(job, result, error)
+        del error  # its traceback can refer to this frame, and would keep the handler's alive
 
     def _on_canceled_before_start(self, task: asyncio.Future[Any]) -> None:
         jobs = (job for handler in self._handlers.values() for job in handler.running)
@@ -537,18 +556,24 @@ class Handlers:
 
     def _reject(self, job: _Job, reason: RejectReason) -> None:
         del self._jobs[job.request.origin, job.seq]
-        job.count_failure("unanswered")
+        is_failure = reason is not RejectReason.RECALLED
+        if is_failure:
+            job.count_failure("unanswered")
         job.caller_state.is_gone = True
         job.move_to(None)
         self._release_memory(job)
         self._send_rejection(job.request.origin, job.seq, reason)
-        if job.span is not None:
+        if job.span is not None and is_failure:
             job.span.end(reason.name)
+        elif job.span is not None:
+            job.span.end()
 
     def _on_outcome(self, job: _Job, result: object, error: BaseException | None) -> None:
         if type(result) is not bytes:
             discard(result)
-        job.handler.stats.latency.observe(time.monotonic() - job.arrived_at)
+        latency_s = time.monotonic() - job.arrived_at
+        job.handler.stats.latency.observe(latency_s)
+        job.handler.service_times.append(latency_s - job.waited_s)
         if job.caller_state.is_gone:
             if error is not None and not isinstance(error, asyncio.CancelledError):
                 self._record_error(job, error)
@@ -558,17 +583,19 @@ class Handlers:
         payload = b""
         is_large = False
         try:
-            if error is not None:
-                raise error
-            payload = check_reply(result, self._max_bytes)
-            size = len(payload)
-            is_large = size > wire.MAX_PAYLOAD_BYTES and self._needs_pieces(job, size)
-            job.handler.health.record_success()
+            if error is None:
+                payload = check_reply(result, self._max_bytes)
+                size = len(payload)
+                is_large = size > wire.MAX_PAYLOAD_BYTES and self._needs_pieces(job, size)
+                job.handler.health.record_success()
         except BaseException as failure:
+            error = failure
+        if error is not None:
             # Includes SystemExit: a remote caller must not be able to stop the node.
-            self._record_error(job, failure)
+            self._record_error(job, error)
             kind = DirectKind.FAILURE
-            payload = encode_failure(failure)
+            payload = encode_failure(error)
+            del error  # its traceback can refer to this frame
         caller = job.request.origin
         response = Direct(kind, job.seq, payload)
         if not is_large and self._transport.try_send(caller, response, unless_full=True):
@@ -632,7 +659,7 @@ class Handlers:
             job.overdue_timer.cancel()
             job.handler.overdue.discard(job)
         job.handler.running.remove(job)
-        if job.handler.waiting.size:
+        if job.handler.waiting.size or job.handler.watchers:
             self._start_waiting(job.handler)
 
     def _release_unsent(self, job: _Job, size: int) -> None:
@@ -640,10 +667,93 @@ class Handlers:
         job.handler.unsent_bytes -= size
         self._start_waiting(job.handler)
 
+    # --- queued requests (see shedding.py and rerouting.py) ---------------------------------------
+
+    def _can_start(self, handler: _Handler, caller: NodeId) -> bool:
+        return not self.is_paused and handler.has_slot_for(caller)
+
+    def _enqueue(self, job: _Job, queue: CallerQueue[_Job]) -> None:
+        job.move_to(queue)
+        job.queue_timer = self._transport.loop.call_later(NOTICE_S, self._notify_queued, job)
+
+    def _notify_queued(self, job: _Job) -> None:
+        caller = job.request.origin
+        if not self._can_start(job.handler, caller):
+            job.rtt_s = self._transport.rtt_s(caller)
+            if self._transport.has_feature(caller, Feature.REROUTING):
+                notice = Direct(DirectKind.QUEUED, job.seq, b"")
+                self._transport.try_send(caller, notice)
+        if job.queue is job.handler.waiting:
+            self._shed_when_due(job)
+
+    def _shed_when_due(self, job: _Job, now: float = 0.0) -> None:
+        """`now` is the time for which this call was scheduled, since a timer can fire early."""
+        loop = self._transport.loop
+        estimate = job.handler.service_times.estimate()
+        due_at = job.deadline - estimate.shed_below_s(job.timeout_s, job.rtt_s)
+        if due_at > max(now, loop.time()):
+            job.queue_timer = loop.call_at(due_at, self._shed_when_due, job, due_at)
+        else:
+            self._shed(job)
+
+    def _shed(self, job: _Job) -> None:
+        caller = job.request.origin
+        extra = {"event": "handler.late", "peer": caller}
+        logger.info("handler %s is overloaded; shedding a request", job.handler.label, extra=extra)
+        knows_shed = self._transport.has_feature(caller, Feature.REROUTING)
+        self._reject(job, RejectReason.SHED if knows_shed else RejectReason.BUSY)
+
     def _start_waiting(self, handler: _Handler) -> None:
-        while not handler.is_full and (job := handler.waiting.pop(handler.has_slot_for)):
-            job.queue = None
-            self._start(job)
+        while handler.waiting.size and not handler.is_full and self._take_next(handler):
+            pass
+        if handler.watchers and not handler.is_full:
+            self._report_free_slots(handler)
+
+    def _take_next(self, handler: _Handler) -> bool:
+        """Start or shed one queued request. Return False if none may start."""
+        now = self._transport.loop.time()
+        estimate = handler.service_times.estimate()
+        chosen = None
+        for job in handler.waiting.in_turn(handler.has_slot_for):
+            if job.deadline - now >= estimate.at_risk_below_s(job.timeout_s, job.rtt_s):
+                chosen = job
+                break
+            chosen = chosen or job
+        if chosen is None:
+            return False
+        if chosen.deadline - now < estimate.shed_below_s(chosen.timeout_s, chosen.rtt_s):
+            self._shed(chosen)
+        else:
+            handler.waiting.end_turn(chosen.request.origin)
+            self._start_delayed(chosen)
+        return True
+
+    def _start_delayed(self, job: _Job) -> None:
+        job.move_to(None)
+        job.waited_s = time.monotonic() - job.arrived_at
+        self._start(job)
+
+    def on_recall(self, peer: NodeId, message: Direct) -> None:
+        """Reject a request that its caller wants to move, unless it has started."""
+        job = self._jobs.get((peer, message.seq))
+        if job is not None and job.queue is not None:
+            self._reject(job, RejectReason.RECALLED)
+
+    def on_watch(self, peer: NodeId, message: Direct) -> None:
+        """Handle a WATCH. It is never rejected: to its sender, silence means no free slot."""
+        name = wire.read_call(message.payload).name
+        handler = self._handlers.get(name)
+        if handler is not None and self._authorization.may_answer(peer, name):
+            handler.watchers[peer] = message.seq
+            if self._can_start(handler, peer):
+                self._report_free_slots(handler)
+
+    def _report_free_slots(self, handler: _Handler) -> None:
+        free_slots = bytes((min(handler.concurrency - len(handler.running), 255),))
+        for caller in list(handler.watchers):
+            if self._can_start(handler, caller) and not self._is_leaving:
+                reply = Direct(_REPLY, handler.watchers.pop(caller), free_slots)
+                self._transport.try_send(caller, reply, unless_full=True)
 
     # --- abandoned requests -----------------------------------------------------------------------
 

@@ -135,6 +135,16 @@ class MemberLoad:
         self.raised_at = now
         self.waiting_since = now
 
+    def record_recall(self, started_at: float, now: float) -> None:
+        """Record a request that waited here in vain, and still has to run on another member."""
+        self.latency_s = max(self.latency_s, self.handler.last_latency_s) + now - started_at
+        self.updated_at = now
+
+    def is_unwell(self, now: float) -> bool:
+        """Return whether the member has repeatedly raised, or been much slower than the others."""
+        is_raising = self.penalty_s > 0 and now - self.raised_at < HALF_LIFE_S
+        return is_raising or self.slow_replies >= 2
+
     def estimate_s(self, now: float) -> float:
         """Return the decayed latency estimate, or 0.0 if the member needs to be measured."""
         if self.updated_at <= self.handler.changed_at and self.slow_replies < 2:
@@ -165,6 +175,10 @@ class Balancer:
 
     def _new_load(self, member: NodeId, handler: str) -> MemberLoad:
         return MemberLoad(member, self._handlers.setdefault(handler, HandlerLoad(handler)))
+
+    def faster_than(self, limit_s: float, members: Sequence[NodeId], handler: str) -> list[NodeId]:
+        """Return the members whose latency is below the limit, or unknown."""
+        return [each for each in members if self.load_of(each, handler).latency_s < limit_s]
 
     def choose(self, members: Sequence[NodeId], handler: str, now: float) -> MemberLoad:
         """Return the statistics of the member that should get the next request."""

@@ -61,9 +61,16 @@ _REPLY = DirectKind.REPLY
 _CALLS_SINCE = MIN_VERSION[_CALL]
 
 
-@attrs.define
+@attrs.define(eq=False)
 class OutgoingRequest:
-    """A validated request, with its headers and trace context already encoded."""
+    """A validated request, with its headers and trace context already encoded.
+
+    Attributes:
+        scope: the `among` and `own` of `request_any`, or None if only one member may serve it.
+        is_queued: whether `Rerouter` is looking for a member with a free slot.
+        destination: the member that it has found.
+        rejection: the reason why the last attempt was rejected, if it was.
+    """
 
     handler: str
     payload: bytes
@@ -71,6 +78,11 @@ class OutgoingRequest:
     timeout_s: float
     trace: bytes = b""
     span: "OpenSpan | None" = None
+    kind: DirectKind = _CALL
+    scope: tuple[tuple[NodeId, ...] | None, bool] | None = None
+    is_queued: bool = False
+    destination: NodeId | None = None
+    rejection: RejectReason | None = None
 
 
 @attrs.define(eq=False, repr=False)
@@ -84,6 +96,8 @@ class Requests:
     _pending: PendingReplies
     _spans: "SpanFactory | None" = None
     stats: RequestStats = attrs.field(factory=RequestStats)
+    # Keyed by (target, sequence number).
+    in_flight: dict[tuple[NodeId, int], OutgoingRequest] = attrs.field(factory=dict)
 
     def prepare(
         self, payload: object, handler: object, headers: object, timeout: object
@@ -153,6 +167,8 @@ class Requests:
             link.version < _CALLS_SINCE or is_builtin_name(handler)
         ):
             raise NoHandler(f"{target} runs an older version, which does not support handlers")
+        if request.kind is not _CALL and not link.features & Feature.REROUTING:
+            raise NoHandler(f"{target} runs an older version, which does not report free slots")
         if self._goaway.is_draining(target) and not is_builtin_name(handler):
             raise _rejection_error(RejectReason.LEAVING, _label(target, handler), 0)
         remaining_s = deadline - now
@@ -167,10 +183,12 @@ class Requests:
             seq = transfer.seq
         else:
             transfer = None
-            seq = transport.send(target, _CALL, wire.pack_call(call))
+            seq = transport.send(target, request.kind, wire.pack_call(call))
         lease = transport.lease_link(target)
         future: Response = loop.create_future()
-        self._pending[target, seq] = future, deadline
+        key = target, seq
+        self._pending[key] = future, deadline
+        self.in_flight[key] = request
         self._pending.timer.add(deadline)
         try:
             response = await future
@@ -181,7 +199,8 @@ class Requests:
             _check_fully_sent(transfer, call)
             raise
         finally:
-            del self._pending[target, seq]
+            del self._pending[key], self.in_flight[key]
+            del future  # its exception refers to this frame, and so to the payload
             lease.pending_requests -= 1
             if transfer is not None:
                 transport.stop_sending(transfer)
@@ -195,6 +214,8 @@ class Requests:
         if response.kind is not _REPLY or (
             len(response.payload) > self._max_bytes and not is_builtin_name(handler)
         ):
+            if response.kind is DirectKind.REFUSAL:
+                request.rejection = wire.read_refusal(response.payload)
             raise _response_error(target, call, response)
         return response.payload
 
@@ -292,6 +313,13 @@ def _rejection_error(reason: RejectReason, label: str, size: int) -> PlumtreeErr
         return NotAllowed(f"{label} rejected the request: its policy does not allow this caller")
     if reason is RejectReason.BUSY:
         return HandlerBusy(f"{label} is busy (queue full): retry later or call another member")
+    if reason is RejectReason.SHED:
+        return HandlerBusy(
+            f"{label} is overloaded, and shed the request because it was unlikely to finish in "
+            "time: retry later"
+        )
+    if reason is RejectReason.RECALLED:
+        return HandlerBusy(f"{label} is busy, and returned the request for another member")
     if reason is RejectReason.TOO_LARGE:
         return MessageTooLarge(
             f"payload of {size} bytes exceeds the remote max_message_size for {label}"

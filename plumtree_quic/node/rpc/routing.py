@@ -18,11 +18,13 @@ from plumtree_quic.errors import (
     TimedOut,
 )
 from plumtree_quic.ids import NodeId
+from plumtree_quic.messages.direct import RejectReason
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node.rpc.authorization import Authorization
 from plumtree_quic.node.rpc.handlers import Handlers
 from plumtree_quic.node.rpc.load_balancer import Balancer, MemberLoad
 from plumtree_quic.node.rpc.requests import OutgoingRequest, Requests
+from plumtree_quic.node.rpc.rerouting import Rerouter
 from plumtree_quic.node.rpc.transport import RpcTransport
 from plumtree_quic.node.state import NodeState
 
@@ -54,11 +56,13 @@ class Router:
     _authorization: Authorization
     rng: Random = attrs.field(factory=Random)
     _balancer: Balancer = attrs.field(init=False)
+    rerouter: Rerouter = attrs.field(init=False)
     # (handler name, own) -> (the members that serve it, when this cache entry expires).
     _cache: dict[tuple[str, bool], tuple[Sequence[NodeId], float]] = attrs.field(factory=dict)
 
     def __attrs_post_init__(self) -> None:
         self._balancer = Balancer(self._transport.rtt_s, self.rng)
+        self.rerouter = Rerouter(self._requests, self._balancer, self._servers_for, self.rng)
 
     async def request_any(
         self, request: OutgoingRequest, among: _Among, *, own: bool
@@ -71,42 +75,58 @@ class Router:
         backoff_s = INITIAL_BACKOFF_S
         poll_until = inf
         errors: dict[NodeId, LinkError | MessageTooLarge | NotAllowed] = {}
+        shed_by: NodeId | None = None
         if own and self._handlers.is_paused:
             own = not self._servers_of(handler, among, False, now)  # only as a last resort
+        request.scope = among, own
         candidates = self._servers_of(handler, among, own, now)
         if not candidates:
             await self._wait_for_servers(handler, among, deadline, own=own)
-        while True:
-            if not candidates:
-                now = loop.time()
-                members = self._servers_of(handler, among, own, now)
-                candidates = [member for member in members if member not in errors]
-            if candidates:
-                load = self._balancer.choose(candidates, handler, now)
-                candidates = ()
-                try:
-                    reply = await self._call(load, request, now, deadline, CONNECT_TIMEOUT_S)
-                    return load.member, reply
-                except (LinkError, MessageTooLarge, NotAllowed) as error:
-                    errors[load.member] = error
-                    if request.span is not None:
-                        request.span.on_attempt_failed(load.member, error)
-                    continue
-            if all(isinstance(error, NoHandler) for error in errors.values()):
-                poll_until = min(poll_until, deadline, loop.time() + NO_HANDLER_WAIT_S)
-                if among != () and loop.time() + NO_HANDLER_POLL_S < poll_until:
-                    await asyncio.sleep(NO_HANDLER_POLL_S)
-                    errors.clear()
-                    continue
-                raise self._no_handler_error(handler, among, own)
-            retryable_errors = [e for e in errors.values() if not isinstance(e, _NOT_RETRYABLE)]
-            if not retryable_errors:
-                raise next(error for error in errors.values() if not isinstance(error, NoHandler))
-            if loop.time() + backoff_s >= deadline:
-                raise retryable_errors[0]
-            await asyncio.sleep(backoff_s * self.rng.uniform(0.5, 1.0))
-            backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
-            errors.clear()
+        try:
+            while True:
+                if not candidates:
+                    now = loop.time()
+                    members = self._servers_of(handler, among, own, now)
+                    candidates = [member for member in members if member not in errors]
+                if shed_by is not None:
+                    # A member that is no faster would waste a slot on it, and prolong the overload.
+                    candidates = self._balancer.faster_than(deadline - now, candidates, handler)
+                    if not candidates:
+                        raise errors[shed_by]
+                if candidates:
+                    load = self._balancer.choose(candidates, handler, now)
+                    candidates = ()
+                    try:
+                        reply = await self._call(load, request, now, deadline, CONNECT_TIMEOUT_S)
+                        return load.member, reply
+                    except (LinkError, MessageTooLarge, NotAllowed) as error:
+                        if request.span is not None:
+                            request.span.on_attempt_failed(load.member, error)
+                        if request.rejection is RejectReason.RECALLED and request.destination:
+                            now = loop.time()
+                            candidates = (request.destination,)
+                        else:
+                            errors[load.member] = error
+                        if request.rejection is RejectReason.SHED:
+                            shed_by = load.member
+                        request.rejection = None
+                        request.destination = None
+                        continue
+                if all(isinstance(error, NoHandler) for error in errors.values()):
+                    poll_until = min(poll_until, deadline, loop.time() + NO_HANDLER_WAIT_S)
+                    if among != () and loop.time() + NO_HANDLER_POLL_S < poll_until:
+                        await asyncio.sleep(NO_HANDLER_POLL_S)
+                        errors.clear()
+                        continue
+                    raise self._no_handler_error(handler, among, own)
+                is_final = all(isinstance(error, _NOT_RETRYABLE) for error in errors.values())
+                if is_final or loop.time() + backoff_s >= deadline:
+                    raise min(errors.values(), key=_relevance)
+                await asyncio.sleep(backoff_s * self.rng.uniform(0.5, 1.0))
+                backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
+                errors.clear()
+        finally:
+            del errors  # their tracebacks refer to this frame, and so to the payload
 
     async def request_all(
         self, request: OutgoingRequest, among: _Among, *, own: bool
@@ -167,11 +187,16 @@ class Router:
             load.record_exception(now, loop.time())
             raise
         except (LinkError, TimedOut):
-            load.record_failure(now, loop.time())
+            if request.rejection is RejectReason.RECALLED:
+                load.record_recall(now, loop.time())
+            else:
+                load.record_failure(now, loop.time())
             raise
         finally:
             load.in_flight -= 1
             load.handler.in_flight -= 1
+            if request.is_queued:
+                self.rerouter.forget(request)
         load.record(now, loop.time())
         return reply
 
@@ -179,6 +204,10 @@ class Router:
         """Discard the cached state for a disconnected member."""
         self._cache.clear()
         self._balancer.remove(member)
+
+    def _servers_for(self, request: OutgoingRequest) -> Sequence[NodeId]:
+        assert request.scope is not None
+        return self._servers_of(request.handler, *request.scope, self._transport.loop.time())
 
     def _servers_of(self, handler: str, among: _Among, own: bool, now: float) -> Sequence[NodeId]:
         """Return the live members that have this handler and are authorized to serve it."""
@@ -227,3 +256,8 @@ class Router:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(deadline):
                 await self._transport.wait_while_joining(condition)
+
+
+def _relevance(error: Exception) -> tuple[bool, bool]:
+    """Order the errors of several members: a retryable one first, and NoHandler last."""
+    return isinstance(error, _NOT_RETRYABLE), isinstance(error, NoHandler)

@@ -69,6 +69,9 @@ class RpcService:
             **dict.fromkeys((DirectKind.CANCEL, DirectKind.REPLY_REFUSED), self.handlers.on_cancel),
             **dict.fromkeys((DirectKind.GOAWAY, DirectKind.GOAWAY_ACK), self.goaway.receive),
             **dict.fromkeys((DirectKind.MESSAGE, DirectKind.REQUEST), self.direct.receive),
+            DirectKind.QUEUED: self.router.rerouter.on_queued,
+            DirectKind.WATCH: self.handlers.on_watch,
+            DirectKind.RECALL: self.handlers.on_recall,
         }
 
     def start(self, loop: asyncio.AbstractEventLoop, channel: DirectChannel, seed: int) -> None:
@@ -91,4 +94,5 @@ class RpcService:
 
     def close(self, error: PlumtreeError) -> None:
         """Fail all pending requests, because the node has stopped."""
+        self.router.rerouter.close()
         self.pending.close(error)

@@ -1,12 +1,14 @@
 """Private handlers: the policy decides which nodes may serve and call them."""
 
+import asyncio
+
 import pytest
 
 from plumtree_quic import Delegate, NoHandler, NotAllowed, PlumtreeConfig, Policy
 from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import RecordingDelegate, node, running
 from tests.rigs.site import ALLOW_ALL, Site
-from tests.rigs.waiting import until
+from tests.rigs.waiting import WAIT_S, until
 
 CHARGE = "payments.charge"
 RULES = """
@@ -153,3 +155,31 @@ async def test_reloaded_policy_applies_to_the_next_request(tmp_path, monkeypatch
         with pytest.raises((NoHandler, NotAllowed)):
             await web.request_any(b"after", handler=CHARGE)
         assert stolen == [b"before"]
+
+
+async def test_queued_request_moves_only_where_both_policies_allow_it(pki):
+    """One idle member may not serve the handler, and the other does not allow the caller."""
+    api, billing = node(pki, "api", CONFIG), node(pki, "billing", CONFIG)
+    web, impostor = guarded(pki, "web"), node(pki, "x", CONFIG)
+    strict = guarded(pki, "billing2")
+    release = asyncio.Event()
+
+    @billing.handler(CHARGE, concurrency=1)
+    async def charge(request):
+        await release.wait()
+        return b"done"
+
+    stolen, served = serve(impostor), serve(strict)
+    watchers = billing._lifecycle.rpc.handlers._handlers[CHARGE].watchers
+    async with running(api, web, billing, impostor, strict), asyncio.TaskGroup() as tasks:
+        tasks.create_task(web.request(billing.id, b"", WAIT_S, handler=CHARGE))
+        await until(lambda: billing.stats()["handlers_running"])
+        for caller, idle in ((web, impostor), (api, strict)):
+            among = [billing.id, idle.id]
+            tasks.create_task(caller.request_any(b"", handler=CHARGE, among=among, timeout=WAIT_S))
+        await until(lambda: len(watchers) == 2)
+        first_watches = set(watchers.items())
+        await until(lambda: not first_watches & watchers.items())  # both were renewed
+        assert billing.stats()["requests_refused"] == 0
+        release.set()
+    assert stolen == served == []

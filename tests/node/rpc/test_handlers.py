@@ -42,6 +42,12 @@ class FakeTransport:
         self.frames.append(message)
         return True
 
+    def has_feature(self, _target, _feature):
+        return False
+
+    def rtt_s(self, _target):
+        return 0.001
+
     def receive_large(self, _peer, _is_reply, seq, _size):
         self.arriving[seq] = asyncio.get_running_loop().create_future()
         return SimpleNamespace(payload=self.arriving[seq], seq=seq)
@@ -125,7 +131,7 @@ def test_handler_is_cancelled_at_the_callers_deadline(handlers, transport):
         assert not gate.cancelled
         await asyncio.sleep(0.2)
         assert gate.started == gate.cancelled == [b"a"]
-        assert not transport.frames
+        assert transport.sent() == [refusal(2, RejectReason.BUSY)]  # to a caller that is too old
         assert handlers.stats()["handlers_running"] == handlers.stats()["handlers_waiting"] == 0
 
     run(main())

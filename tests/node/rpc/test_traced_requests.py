@@ -11,7 +11,6 @@ from plumtree_quic import (
     NoHandler,
     PlumtreeConfig,
     RemoteError,
-    TimedOut,
     wire,
 )
 from plumtree_quic.api import spans
@@ -185,14 +184,15 @@ async def test_spans_of_running_and_queued_requests_end_when_the_caller_gives_up
         with traced.span("root"):
             first = asyncio.create_task(a.request(b.id, b"", WAIT_S, handler="price"))
             await until(lambda: b.stats()["handlers_running"])
-            with pytest.raises(TimedOut):
-                await a.request(b.id, b"", 0.5, handler="price")
+            second = asyncio.create_task(a.request(b.id, b"", WAIT_S, handler="price"))
+        await until(lambda: b.stats()["handlers_waiting"])
+        second.cancel()
         await until(lambda: b.stats()["requests_abandoned"])
         first.cancel()
         await until(lambda: len(traced.spans("price")) == 4)
     assert traced.errors("price") == [
         ("CLIENT", "CancelledError"),
-        ("CLIENT", "TimedOut"),
+        ("CLIENT", "CancelledError"),
         ("SERVER", "ABANDONED"),
         ("SERVER", "ABANDONED"),
     ]

@@ -1,0 +1,161 @@
+"""An overloaded handler sheds requests and keeps answering. Real nodes, in virtual time."""
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from benchmarks.overload import Workload, exponential, measure
+from plumtree_quic import HandlerBusy, TimedOut
+from plumtree_quic.node.rpc import handlers
+from plumtree_quic.testing import cluster, run_in_virtual_time
+
+
+def mostly_quick(rng):
+    return 0.1 if rng.random() < 0.8 else 4.6
+
+
+WORKLOADS = {
+    "constant": Workload(0.5),
+    "callers retry": Workload(1.0, attempts=4),
+    "threads": Workload(1.0, exponential, is_cancelable=False),
+    "cache misses": Workload(1.0, mostly_quick, is_cancelable=False),
+    "most of the timeout": Workload(6.0, lambda rng: rng.uniform(0.7, 1.3), is_cancelable=False),
+    "one slot": Workload(1.0, servers=1, concurrency=1),
+}
+
+
+@pytest.mark.parametrize("name", WORKLOADS)
+def test_handler_answers_at_70_percent_of_its_capacity_under_twice_that_load(name):
+    assert run_in_virtual_time(measure(WORKLOADS[name], 2.0, calls=200), seed=1) >= 0.7
+
+
+def test_handler_keeps_answering_while_its_queue_is_full(monkeypatch):
+    monkeypatch.setattr(handlers, "MAX_WAITING", 10)
+    assert run_in_virtual_time(measure(Workload(2.0), 2.0, calls=60), seed=1) >= 0.7
+
+
+def with_handler(test, concurrency=1):
+    """Run `test(ask, started)`, where `ask(seconds)` makes a call that takes so long."""
+
+    async def main():
+        async with cluster(2) as net:
+            caller, server = net
+            started = []
+
+            @server.handler("work", concurrency=concurrency)
+            async def work(request):
+                started.append(int(request.headers["number"]))
+                await asyncio.sleep(float(request.payload))
+                return b""
+
+            async def ask(seconds, *, after_s=0.0, timeout=10, number=0):
+                await asyncio.sleep(after_s)
+                headers = {"number": str(number)}
+                try:
+                    await caller.request_any(
+                        b"%f" % seconds, handler="work", timeout=timeout, headers=headers
+                    )
+                except (HandlerBusy, TimedOut) as error:
+                    return type(error).__name__
+                return "answered"
+
+            await net.converged()
+            await test(ask, started)
+
+    run_in_virtual_time(main(), seed=1)
+
+
+def test_burst_that_fits_in_the_timeout_is_answered_in_order():
+    async def test(ask, started):
+        await ask(8)  # an outlier
+        for _ in range(3):
+            await ask(0.1)
+        outcomes = await asyncio.gather(*(ask(0.1, number=number) for number in range(95)))
+        assert set(outcomes) == {"answered"}
+        assert started[4:] == list(range(95))
+
+    with_handler(test)
+
+
+def test_backlog_that_can_still_finish_is_not_overtaken_by_new_requests():
+    async def test(ask, started):
+        burst = [ask(0.1) for _ in range(80)]
+        stream = [ask(0.1, after_s=0.2 * number) for number in range(100)]
+        assert set(await asyncio.gather(*burst, *stream)) == {"answered"}
+
+    with_handler(test)
+
+
+def test_excess_of_a_burst_is_rejected_without_running():
+    async def test(ask, started):
+        outcomes = await asyncio.gather(*(ask(3) for _ in range(10)))
+        assert Counter(outcomes) == {"answered": 3, "HandlerBusy": 7}
+        assert len(started) == 3  # and `request_any` did not send them again
+
+    with_handler(test)
+
+
+def test_request_behind_a_stuck_call_is_rejected_before_its_deadline():
+    async def test(ask, started):
+        assert await asyncio.gather(ask(50, timeout=60), ask(0)) == ["answered", "HandlerBusy"]
+
+    with_handler(test)
+
+
+@pytest.mark.parametrize("concurrency", [1, 2])
+def test_free_slot_starts_a_request_however_slow_earlier_calls_were(concurrency):
+    async def test(ask, started):
+        for _ in range(5):
+            await ask(30, timeout=60)
+        others = [ask(30, timeout=60) for _ in range(concurrency - 1)]
+        assert set(await asyncio.gather(*others, ask(0.1, timeout=0.2))) == {"answered"}
+
+    with_handler(test, concurrency)
+
+
+@pytest.mark.parametrize(("before_s", "after_s"), [(0.2, 2.0), (60.0, 1.0)])
+def test_overloaded_handler_adapts_when_its_speed_changes(before_s, after_s):
+    async def test(ask, started):
+        durations = [before_s] * 200 + [after_s] * 600
+        outcomes = await asyncio.gather(
+            *(ask(each, after_s=number / 8) for number, each in enumerate(durations))
+        )
+        assert outcomes[-400:].count("answered") >= 0.7 * 50 * 2 / after_s
+
+    with_handler(test, concurrency=2)
+
+
+def test_nothing_is_shed_once_the_overload_has_ended():
+    async def test(ask, started):
+        overload = [ask(0.5, after_s=number / 4) for number in range(120)]
+        later = [ask(0.5, after_s=30 + number) for number in range(1, 40)]
+        outcomes = await asyncio.gather(*overload, *later)
+        assert "HandlerBusy" in outcomes[:120]
+        assert set(outcomes[120:]) == {"answered"}
+
+    with_handler(test)
+
+
+def test_request_that_a_slow_member_sheds_fails_over_to_a_faster_busy_one():
+    async def main():
+        async with cluster(4) as net:
+            caller, other, slow, fast = net
+
+            async def work(request):
+                await asyncio.sleep(float(request.payload))
+                return b""
+
+            for server in (slow, fast):
+                server.handler("work", work, concurrency=1)
+            await net.converged()
+            await other.request(slow.id, b"20", 60, handler="work")
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(other.request(slow.id, b"20", 60, handler="work"))
+                tasks.create_task(other.request(fast.id, b"4", 60, handler="work"))
+                await asyncio.sleep(0.1)
+                calls = [caller.request_any_reply(b"0.1", handler="work") for _ in range(6)]
+                assert {reply.origin for reply in await asyncio.gather(*calls)} == {fast.id}
+                assert slow.stats()["requests_refused"]
+
+    run_in_virtual_time(main(), seed=1)
