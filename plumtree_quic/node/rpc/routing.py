@@ -10,6 +10,7 @@ import attrs
 
 from plumtree_quic.api.results import Reply
 from plumtree_quic.errors import (
+    HandlerBusy,
     LinkError,
     MessageTooLarge,
     NoHandler,
@@ -25,12 +26,12 @@ from plumtree_quic.node.rpc.handlers import Handlers
 from plumtree_quic.node.rpc.load_balancer import Balancer, MemberLoad
 from plumtree_quic.node.rpc.requests import OutgoingRequest, Requests
 from plumtree_quic.node.rpc.rerouting import Rerouter
+from plumtree_quic.node.rpc.retry_gate import INITIAL_BACKOFF_S, MAX_BACKOFF_S, RetryGate
 from plumtree_quic.node.rpc.transport import RpcTransport
 from plumtree_quic.node.state import NodeState
 
-# Exponential backoff before trying every member again, when all are busy or unreachable.
-INITIAL_BACKOFF_S = 0.02
-MAX_BACKOFF_S = 1.0
+# A request stops waiting for a place in a full queue when this share of its timeout is left.
+GIVE_UP_SHARE = 0.1
 # News of a new handler takes up to a second to spread, so poll this long before raising NoHandler.
 NO_HANDLER_WAIT_S = 1.5
 NO_HANDLER_POLL_S = 0.05
@@ -57,6 +58,7 @@ class Router:
     rng: Random = attrs.field(factory=Random)
     _balancer: Balancer = attrs.field(init=False)
     rerouter: Rerouter = attrs.field(init=False)
+    _gates: dict[str, RetryGate] = attrs.field(factory=dict)
     # (handler name, own) -> (the members that serve it, when this cache entry expires).
     _cache: dict[tuple[str, bool], tuple[Sequence[NodeId], float]] = attrs.field(factory=dict)
 
@@ -119,11 +121,16 @@ class Router:
                         errors.clear()
                         continue
                     raise self._no_handler_error(handler, among, own)
-                is_final = all(isinstance(error, _NOT_RETRYABLE) for error in errors.values())
-                if is_final or loop.time() + backoff_s >= deadline:
-                    raise min(errors.values(), key=_relevance)
-                await asyncio.sleep(backoff_s * self.rng.uniform(0.5, 1.0))
-                backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
+                if any(isinstance(error, HandlerBusy) for error in errors.values()):
+                    gate = self._gates.setdefault(handler, RetryGate())
+                    if not await gate.wait(deadline - GIVE_UP_SHARE * request.timeout_s):
+                        raise min(errors.values(), key=_relevance)
+                else:
+                    is_final = all(isinstance(error, _NOT_RETRYABLE) for error in errors.values())
+                    if is_final or loop.time() + backoff_s >= deadline:
+                        raise min(errors.values(), key=_relevance)
+                    await asyncio.sleep(backoff_s * self.rng.uniform(0.5, 1.0))
+                    backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
                 errors.clear()
         finally:
             del errors  # their tracebacks refer to this frame, and so to the payload
@@ -197,8 +204,20 @@ class Router:
             load.handler.in_flight -= 1
             if request.is_queued:
                 self.rerouter.forget(request)
+            if self._gates and request.rejection is not RejectReason.BUSY:
+                self._on_progress(request.handler)
         load.record(now, loop.time())
         return reply
+
+    def _on_progress(self, handler: str) -> None:
+        if (gate := self._gates.get(handler)) is not None:
+            gate.on_progress()
+
+    def close(self) -> None:
+        """Wake the requests that wait to retry, and stop moving any. The node has stopped."""
+        self.rerouter.close()
+        for gate in self._gates.values():
+            gate.close()
 
     def link_down(self, member: NodeId) -> None:
         """Discard the cached state for a disconnected member."""

@@ -94,5 +94,5 @@ class RpcService:
 
     def close(self, error: PlumtreeError) -> None:
         """Fail all pending requests, because the node has stopped."""
-        self.router.rerouter.close()
+        self.router.close()
         self.pending.close(error)

@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from benchmarks.overload import Workload, exponential, measure
-from plumtree_quic import HandlerBusy, TimedOut
+from plumtree_quic import HandlerBusy, NodeClosed, TimedOut
 from plumtree_quic.node.rpc import handlers
 from plumtree_quic.testing import cluster, run_in_virtual_time
 
@@ -157,5 +157,52 @@ def test_request_that_a_slow_member_sheds_fails_over_to_a_faster_busy_one():
                 calls = [caller.request_any_reply(b"0.1", handler="work") for _ in range(6)]
                 assert {reply.origin for reply in await asyncio.gather(*calls)} == {fast.id}
                 assert slow.stats()["requests_refused"]
+
+    run_in_virtual_time(main(), seed=1)
+
+
+def test_burst_that_overflows_the_queue_is_answered_at_full_speed(monkeypatch):
+    monkeypatch.setattr(handlers, "MAX_WAITING", 10)
+
+    async def test(ask, started):
+        assert set(await asyncio.gather(*(ask(0.1) for _ in range(160)))) == {"answered"}
+
+    with_handler(test, concurrency=2)
+
+
+def test_full_queue_does_not_multiply_the_requests(monkeypatch):
+    monkeypatch.setattr(handlers, "MAX_WAITING", 10)
+
+    async def main():
+        async with cluster(2) as net:
+            caller, server = net
+            server.handler("work", lambda _: asyncio.sleep(0.1, b""), concurrency=1)
+            await net.converged()
+            calls = []
+            for _ in range(400):
+                calls.append(asyncio.create_task(caller.request_any(b"", handler="work")))
+                await asyncio.sleep(0.05)
+            outcomes = await asyncio.gather(*calls, return_exceptions=True)
+            assert {type(each) for each in outcomes} == {bytes, HandlerBusy}
+            # With a backoff for each request, there would be about 15 for each that is in excess.
+            assert server.stats()["requests_refused"] < 2.5 * len(calls)
+
+    run_in_virtual_time(main(), seed=1)
+
+
+def test_requests_that_wait_to_retry_end_when_their_node_stops(monkeypatch):
+    monkeypatch.setattr(handlers, "MAX_WAITING", 1)
+
+    async def main():
+        async with cluster(2) as net:
+            caller, server = net
+            server.handler("work", lambda _: asyncio.sleep(60, b""), concurrency=1)
+            await net.converged()
+            calls = (caller.request_any(b"", handler="work", timeout=600) for _ in range(50))
+            outcomes = asyncio.gather(*calls, return_exceptions=True)
+            await asyncio.sleep(5)
+            await caller.shutdown()
+            async with asyncio.timeout(1):
+                assert {type(each) for each in (await outcomes)[2:]} == {NodeClosed}
 
     run_in_virtual_time(main(), seed=1)
