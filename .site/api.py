@@ -81,6 +81,7 @@ SAME_METHODS = {"BlockingNode": "Node", "AsyncClient": "Client"}
 TYPES = {
     "Payload": "bytes",
     "Topics": "str | Topic | Collection[str]",
+    "MessageTopics": "str | Topic | Collection[str | TypedTopic]",
     "WhenFull": "Literal['wait', 'disconnect', 'drop_oldest', 'drop_newest']",
     "KeyFunction": "Callable[[Message], str | bytes]",
     "OnGap": "Callable[[], object]",

@@ -5,17 +5,21 @@ dataclasses, attrs classes, Structs and containers. The receiver's annotation al
 type: a payload names no class, and nothing is unpickled.
 """
 
-import functools
 import inspect
-import typing
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from plumtree_quic.api.codecs import codec_for
 from plumtree_quic.api.message import Message
+from plumtree_quic.api.typed_functions import (
+    read_parameters,
+    resolve,
+    with_decoding,
+    wrong_signature,
+)
 from plumtree_quic.api.typed_senders import TypedHandler, TypedTopic
-from plumtree_quic.concurrency.user_code import is_awaitable, name_of, registered
-from plumtree_quic.errors import ConfigError, InvalidPayload, RejectedPayload
+from plumtree_quic.concurrency.user_code import name_of, registered, signature_of
+from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
 
 if TYPE_CHECKING:
@@ -30,21 +34,19 @@ _Item = TypeVar("_Item", bound="Message | Request")
 def encode(value: object, kind: object = None) -> bytes:
     """Return `value` as JSON. A container of pydantic models needs `kind`, such as list[Order].
 
-    The result is decoded again, to check that the value would arrive as it was sent. The check
-    rejects:
+    Serializers and excluded fields apply, and a receiver may decode the result as another type.
+    A value is rejected if it would be corrupted:
 
-    - a secret without a serializer;
-    - infinity and NaN, unless the model sets `ser_json_inf_nan`;
-    - a serializer that loses information, or a validator that changes its own result;
-    - a member of a union that would arrive as another member.
+    - a secret without a serializer, which would be sent as its mask;
+    - an infinity or NaN that would be sent as null;
+    - two keys of a mapping that are the same string in JSON;
+    - an instance of one class in a union that would arrive as another class;
+    - `bytes` in a `str` field, or the reverse, which base64 would garble.
 
-    It accepts a value of another type that converts without loss, such as a `dict` for a dataclass.
-    It skips untyped containers, such as a `dict` without `kind`, and whatever is never serialized:
-    excluded fields, private attributes, and the fields that a subclass adds to a declared pydantic
-    model.
+    Untyped containers, such as a `dict` without `kind`, are not checked.
 
     Raises:
-        ConfigError: the value has no JSON form, or `decode` would not restore one of its fields.
+        ConfigError: the value has no JSON form, or would be corrupted.
     """
     if kind is None:
         kind = type(value)
@@ -98,43 +100,7 @@ def typed(function: Callable[..., Any]) -> Callable[[Any], Any]:
     kind, result_kind, item_parameter = _read_signature(function)
     codec = codec_for(kind)
     encode_result = encode if result_kind is Any else codec_for(result_kind).encode
-
-    def call(item: "Message | Request") -> Any:
-        try:
-            value = codec.decode(item.payload)
-        except InvalidPayload as error:
-            raise RejectedPayload(*error.args) from None
-        if item_parameter is None:
-            return function(value)
-        if item_parameter.kind is item_parameter.KEYWORD_ONLY:
-            return function(value, **{item_parameter.name: item})
-        return function(value, item)
-
-    def reply(item: "Message | Request", result: object) -> bytes:
-        if isinstance(result, bytes):
-            return result
-        try:
-            return b"null" if result is None else encode_result(result)
-        except ConfigError:
-            if isinstance(item, Message):
-                return b""  # nothing reads a subscriber's result, so it must not cause a retry
-            raise
-
-    async def reply_later(item: "Message | Request", result: Awaitable[object]) -> bytes:
-        return reply(item, await result)
-
-    async def on_loop(item: "Message | Request") -> bytes:
-        return reply(item, await call(item))
-
-    def in_thread(item: "Message | Request") -> object:
-        result = call(item)
-        return reply_later(item, result) if is_awaitable(result) else reply(item, result)
-
-    wrapper: Any = on_loop if inspect.iscoroutinefunction(function) else in_thread
-    signature = inspect.signature(wrapper)
-    functools.update_wrapper(wrapper, function)
-    wrapper.__signature__ = signature  # registration checks that it takes one argument
-    return typing.cast("Callable[[Any], Any]", wrapper)
+    return with_decoding(function, item_parameter, codec.decode, encode_result)
 
 
 def _read_signature(function: Callable[..., Any]) -> tuple[Any, Any, inspect.Parameter | None]:
@@ -142,34 +108,15 @@ def _read_signature(function: Callable[..., Any]) -> tuple[Any, Any, inspect.Par
     label = f"@typed {name_of(function)}"
     if not callable(function):
         raise ConfigError(f"{label}: must be applied to a function, without parentheses")
-    if any(
-        inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each)
-        for each in (function, type(function).__call__)
-    ):
-        raise ConfigError(f"{label} contains `yield`, so calling it does nothing: use `return`")
-    signature = inspect.signature(function)
-    parameters = list(signature.parameters.values())
-    first = parameters[0] if parameters else None
-    required = [each for each in parameters[1:] if _is_required(each)]
-    if (
-        first is None
-        or first.annotation is first.empty
-        or first.kind in (first.KEYWORD_ONLY, first.VAR_KEYWORD)
-        or len(required) > 1
-    ):
-        raise ConfigError(
-            f"{label} must look like f(order: Order) or f(order: Order, message: Message); "
-            "for a method, write typed(self.method)"
-        )
-    # Resolve only these two, so that the second parameter's type need not be imported.
-    annotations = {"payload": first.annotation, "result": signature.return_annotation}
-    holder = type("Holder", (), {"__annotations__": annotations})
-    namespace = getattr(_innermost(function), "__globals__", {})
+    first, item_parameter = read_parameters(label, function)
+    if first.annotation is first.empty:
+        raise wrong_signature(label)
     try:
-        hints = typing.get_type_hints(holder, namespace, {}, include_extras=True)
+        # Resolve only these two, so that the second parameter's type need not be imported.
+        kind = resolve(first.annotation, function)
+        result_kind = resolve(signature_of(function).return_annotation, function)
     except (NameError, AttributeError, SyntaxError) as error:
         raise ConfigError(f"{label}: {error}; import the type at run time, at module level")
-    kind = hints["payload"]
     is_ours = getattr(kind, "__module__", "").startswith("plumtree_quic.")
     if kind is bytes or (is_ours and kind is not NodeId):
         raise ConfigError(f"{label} takes {kind.__name__}, which needs no decoding: remove @typed")
@@ -178,20 +125,5 @@ def _read_signature(function: Callable[..., Any]) -> tuple[Any, Any, inspect.Par
             f"{label} is already registered, and would get undecoded payloads: put @typed below "
             "@node.subscriber(...) or @node.handler(...)"
         )
-    is_untyped = hints["result"] in (signature.empty, type(None), bytes)
-    return kind, Any if is_untyped else hints["result"], required[0] if required else None
-
-
-def _is_required(parameter: inspect.Parameter) -> bool:
-    is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
-    return parameter.default is parameter.empty and not is_variadic
-
-
-def _innermost(function: Any) -> Any:
-    """Return the function that has the annotations, inside any decorators and partials."""
-    function = inspect.unwrap(function)
-    if isinstance(function, functools.partial):
-        return _innermost(function.func)
-    if inspect.isclass(function):
-        return function.__init__
-    return function if inspect.isroutine(function) else _innermost(function.__call__)
+    is_untyped = result_kind in (inspect.Signature.empty, type(None), bytes)
+    return kind, Any if is_untyped else result_kind, item_parameter

@@ -1,4 +1,4 @@
-"""Converts between values and JSON, and refuses a value that would not arrive as it was sent.
+"""Converts between values and JSON, and rejects a value that would be corrupted in transit.
 
 The errors of pydantic and msgspec can quote the payload. A `Codec` therefore builds its errors only
 from the field names that the type declares, and raises them outside `except`, so that the library's
@@ -8,18 +8,29 @@ error is not attached.
 import functools
 import re
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 import attrs
 
+from plumtree_quic.api.corruption import lost_in_json, misread
 from plumtree_quic.api.json_formats import JsonFormat, format_for
 from plumtree_quic.api.positions import Position
-from plumtree_quic.api.round_trip import children
+from plumtree_quic.api.round_trip import children, holds_iterator
+from plumtree_quic.api.serializers import serializers_in
 from plumtree_quic.api.type_hints import UNTYPED_CONTAINERS
 from plumtree_quic.errors import ConfigError, InvalidPayload
 from plumtree_quic.system import install_hint
 
 MAX_FIELD_DEPTH = 8
+
+
+class _Attempt(NamedTuple):
+    """One JSON form of a value, and the result of decoding it."""
+
+    payload: bytes
+    received: Any = None
+    problem: str = ""  # why decoding failed
+    is_invalid: bool = False  # whether that was a validation error
 
 
 @attrs.frozen
@@ -30,39 +41,52 @@ class Codec:
     _format: JsonFormat
     _root: Position
 
-    def encode(self, value: object, *, if_invalid: type[Exception] = ConfigError) -> bytes:
-        """Return JSON from which `decode` restores `value`.
+    def encode(
+        self,
+        value: object,
+        *,
+        if_invalid: type[Exception] | None = None,
+        prefer_valid: bool = False,
+    ) -> bytes:
+        """Return JSON from which `decode` restores `value`, or else what the library writes.
 
-        Raises `if_invalid` if `decode` would reject the value, and otherwise ConfigError.
+        Raises ConfigError if the value has no JSON form, or would be corrupted.
+
+        Args:
+            if_invalid: the error to raise if `decode` would reject the result. Without it, the
+                result is returned, because the receiver may have a type of its own.
+            prefer_valid: change the library's JSON if that lets `decode` accept it. `if_invalid`
+                implies this.
         """
+        attempts: list[_Attempt] = []
         for dump in self._format.dumps:
-            error_class: type[Exception] = ConfigError
             try:
+                if attempts and holds_iterator(value):
+                    break
                 payload = dump(value)
             except Exception as error:
-                problem = self._explain_dump_error(value, error)
+                problem = "" if attempts else self._explain_dump_error(value, error)
                 break
             if self._kind in UNTYPED_CONTAINERS and isinstance(value, self._kind):
                 return payload
-            try:
-                received = self.decode(payload)
-                path = self._format.comparison.difference(value, received, self._root)
-            except InvalidPayload as error:
-                error_class = if_invalid
-                problem = str(error)
-            except Exception as error:
-                problem = f"decoding it again raised {type(error).__name__}"
-            else:
-                if path is None:
-                    return payload
-                problem = (
-                    f"{self._field(path) or 'the value'} would not arrive as it was sent. Check "
-                    "its type, serializer and validators; a secret needs a serializer, and JSON "
-                    "has no infinity or NaN"
-                )
-        raise error_class(
-            f"cannot encode a {type(value).__name__} as {_name_of(self._kind)}: {problem}"
-        )
+            if attempts and payload == attempts[-1].payload:
+                attempts.append(attempts[-1])
+                continue
+            attempt = self._attempt(payload)
+            if not attempt.problem and self._is_same(value, attempt.received):
+                return payload
+            attempts.append(attempt)
+        if not attempts:
+            raise ConfigError(self._explain(value, problem))
+        chosen = self._choose(attempts, prefer_valid=prefer_valid or if_invalid is not None)
+        if chosen.problem and if_invalid is not None:
+            last = attempts[-1]
+            raise (if_invalid if last.is_invalid else ConfigError)(
+                self._explain(value, last.problem)
+            )
+        if problem := self._find_corruption(value, attempts[0].payload, chosen):
+            raise ConfigError(self._explain(value, problem))
+        return chosen.payload
 
     def decode(self, payload: bytes) -> Any:
         """Return the value in `payload`.
@@ -82,6 +106,57 @@ class Codec:
             return value
         problem = f": {field} is missing or invalid" if field else ""
         raise InvalidPayload(f"the payload is not a valid {_name_of(self._kind)}{problem}")
+
+    def _attempt(self, payload: bytes) -> _Attempt:
+        try:
+            return _Attempt(payload, self.decode(payload))
+        except InvalidPayload as error:
+            return _Attempt(payload, problem=str(error), is_invalid=True)
+        except Exception as error:
+            return _Attempt(payload, problem=f"decoding it again raised {type(error).__name__}")
+
+    def _is_same(self, sent: object, received: object) -> bool:
+        try:
+            return self._format.comparison.difference(sent, received, self._root) is None
+        except Exception:  # from the type's own `==` or properties
+            return False
+
+    def _choose(self, attempts: list[_Attempt], *, prefer_valid: bool) -> _Attempt:
+        """Select a form for a value that none of them restores. The first is the library's own."""
+        first, *others = attempts
+        if first.problem:
+            valid = (each for each in others if prefer_valid and not each.problem)
+            return next(valid, first)
+        # The second form only adds names. If that matters, the type reads a default without them.
+        second = others[0] if others else first
+        return first if second.problem or self._is_same(second.received, first.received) else second
+
+    def _find_corruption(self, value: object, payload: bytes, chosen: _Attempt) -> str:
+        """Return what would be corrupted, or "". `payload` is the library's own JSON."""
+        try:
+            builtins = self._format.to_builtins(value)
+        except Exception:  # for example, pydantic cannot put the dicts of models in a set
+            builtins = value
+        try:
+            for path in lost_in_json(value, self._kind, builtins, payload):
+                return (
+                    f"{self._field(path) or 'the value'} would lose its content. A secret needs a "
+                    "serializer, JSON has no infinity or NaN, and keys must differ as strings"
+                )
+            if chosen.problem or serializers_in(self._kind):
+                return ""
+            uses_base64 = self._format.uses_base64
+            for path in misread(value, chosen.received, self._root, uses_base64=uses_base64):
+                return (
+                    f"{self._field(path) or 'the value'} would be read as another type. Check its "
+                    "annotation, and give the classes of a union a discriminator"
+                )
+        except Exception as error:
+            return f"checking it raised {type(error).__name__}"
+        return ""
+
+    def _explain(self, value: object, problem: str) -> str:
+        return f"cannot encode a {type(value).__name__} as {_name_of(self._kind)}: {problem}"
 
     def _field(self, path: Iterable[object]) -> str:
         names = [str(part) for part in path if part in self._format.field_names]

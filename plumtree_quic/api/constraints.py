@@ -6,6 +6,7 @@ from typing import Any
 from plumtree_quic.api.type_hints import (
     annotations_of,
     class_of,
+    defaults_of,
     fields_of,
     inherited_arguments,
     is_typed_dict,
@@ -18,6 +19,11 @@ _PYDANTIC_HOOKS = ("__get_pydantic_core_schema__", "__pydantic_validator__", "__
 _LIMITS = frozenset(
     {"gt", "ge", "lt", "le", "multiple_of", "allow_inf_nan", "max_digits", "decimal_places"}
     | {"min_length", "max_length", "pattern"}
+)
+# Its arguments that do not affect a value, and two attributes that it always has.
+_DESCRIPTIVE = frozenset(
+    {"title", "description", "examples", "deprecated", "json_schema_extra", "repr"}
+    | {"annotation", "required"}
 )
 
 
@@ -42,7 +48,7 @@ def has_pydantic_constraint(kind: Any) -> bool:
     return any(map(limits_of, _dataclass_fields(kind))) or any(
         comes_from(type(mark), "pydantic", "annotated_types")
         or any(hasattr(mark, hook) for hook in _PYDANTIC_HOOKS)
-        for mark in _marks_of(kind)
+        for mark in marks_of(kind)
     )
 
 
@@ -51,13 +57,63 @@ def limits_of(field: "dataclasses.Field[Any]") -> dict[str, Any]:
     return {key: value for key, value in field.metadata.items() if key in _LIMITS}
 
 
+def check_nothing_is_ignored(kind: Any) -> None:
+    """Raise TypeError if `kind` has a constraint that neither library would see."""
+    parts = parts_of(kind)
+    marks = list(parts.metadata)
+    has_validator = any(hasattr(mark, "__get_pydantic_core_schema__") for mark in marks)
+    for cls in map(class_of, parts.types):
+        if not isinstance(cls, type):
+            continue
+        if _is_from_pydantic_1(cls):
+            if has_validator:
+                continue  # which can convert it
+            raise TypeError(f"{cls.__name__} needs pydantic.v1: use the types of pydantic 2")
+        if hasattr(cls, "__pydantic_model__") and hasattr(cls, "__post_init__"):
+            continue  # a dataclass of pydantic.v1 validates itself there
+        defaults = defaults_of(cls)
+        marks += defaults
+        marks += [each for base in cls.__mro__ for each in vars(base).values()]
+        if not dataclasses.is_dataclass(cls) and any(
+            type(each).__name__ == "FieldInfo" and getattr(each, "metadata", None)
+            for each in defaults
+        ):
+            raise TypeError(
+                f"pydantic cannot check a Field that is a default in {cls.__name__}: use "
+                "msgspec.Meta, a dataclass or a model"
+            )
+    if any(map(_is_pydantic_1_constraint, marks)):
+        raise TypeError(
+            "the constraints and validators of pydantic.v1 would be ignored: import Field and "
+            "field_validator from pydantic"
+        )
+
+
+def _is_from_pydantic_1(cls: type) -> bool:
+    return any(base.__module__.startswith("pydantic.v1.") for base in cls.__mro__)
+
+
+def _is_pydantic_1_constraint(mark: Any) -> bool:
+    if isinstance(mark, classmethod):
+        return bool({"__validator_config__", "__root_validator_config__"} & vars(mark).keys())
+    if not _is_from_pydantic_1(type(mark)) or not hasattr(mark, "get_constraints"):
+        return False
+    # Its Field keeps unknown arguments, such as pydantic 2's `pattern`, in `extra`.
+    limits = mark.get_constraints() - {"allow_mutation"}
+    return bool(limits or mark.const or _LIMITS & mark.extra.keys())
+
+
 def check_msgspec_can_encode(kind: Any) -> None:
     """Raise TypeError if `kind` uses a feature that works only when pydantic encodes it."""
-    for mark in _marks_of(kind):
-        name = type(getattr(mark, "decorator_info", mark)).__name__
-        is_serializer = "Serializer" in name or getattr(mark, "exclude", None)
-        if is_serializer and comes_from(type(mark), "pydantic"):
-            raise TypeError("pydantic's serializers and `exclude` work only in a pydantic model")
+    if any(map(is_serializer, marks_of(kind))):
+        raise TypeError("pydantic's serializers and `exclude` work only in a pydantic model")
+
+
+def is_serializer(mark: object) -> bool:
+    """Return whether `mark` is one of pydantic's serializers, or excludes a field."""
+    name = type(getattr(mark, "decorator_info", mark)).__name__
+    changes_output = "Serializer" in name or getattr(mark, "exclude", None)
+    return bool(changes_output) and comes_from(type(mark), "pydantic")
 
 
 def check_pydantic_can_validate(kind: Any) -> None:
@@ -83,11 +139,12 @@ def _dataclass_fields(kind: Any) -> "list[dataclasses.Field[Any]]":
     return [field for cls in classes for field in dataclasses.fields(cls)]
 
 
-def _marks_of(kind: Any) -> list[Any]:
+def marks_of(kind: Any) -> list[Any]:
     """Return everything that can carry a constraint: metadata, defaults, classes and methods."""
     parts = parts_of(kind)
     defaults = [field.default for field in _dataclass_fields(kind)]
-    marks = [*parts.metadata, *(each for each in defaults if type(each).__name__ == "FieldInfo")]
+    marks = [each for each in parts.metadata if not _is_documentation(each)]
+    marks += [each for each in defaults if type(each).__name__ == "FieldInfo"]
     for cls in map(class_of, parts.types):
         if isinstance(cls, type) and cls is not NodeId:
             marks.append(cls)
@@ -96,6 +153,29 @@ def _marks_of(kind: Any) -> list[Any]:
     return marks
 
 
+def _is_documentation(mark: Any) -> bool:
+    """Return whether `mark` is a pydantic `Field` that only describes a value."""
+    if type(mark).__name__ != "FieldInfo" or not comes_from(type(mark), "pydantic"):
+        return False
+    if _is_from_pydantic_1(type(mark)):
+        return not _is_pydantic_1_constraint(mark)
+    return all(name in _DESCRIPTIVE for name, _ in mark.__repr_args__())
+
+
 def is_pydantic_decorator(attribute: object) -> bool:
     """Return whether a class attribute is the result of a decorator such as `field_validator`."""
     return comes_from(type(attribute), "pydantic") and hasattr(attribute, "decorator_info")
+
+
+def decorators_of(cls: type) -> dict[str, Any]:
+    """Return the arguments of pydantic's decorators in `cls`, by method name."""
+    infos: dict[str, Any] = {}
+    for base in reversed(cls.__mro__):
+        # A pydantic dataclass moves them from its methods to this attribute.
+        if collected := vars(base).get("__pydantic_decorators__"):
+            for group in dataclasses.fields(collected):
+                infos |= {name: each.info for name, each in getattr(collected, group.name).items()}
+        for name, attribute in vars(base).items():
+            if is_pydantic_decorator(attribute):
+                infos[name] = attribute.decorator_info
+    return infos

@@ -21,6 +21,7 @@ import attrs
 from plumtree_quic.api.aliases import dump_as_input
 from plumtree_quic.api.constraints import (
     check_msgspec_can_encode,
+    check_nothing_is_ignored,
     check_pydantic_can_validate,
     comes_from,
     has_msgspec_constraint,
@@ -59,12 +60,16 @@ class JsonFormat:
 
     Attributes:
         dumps: the ways to encode a value, in order of preference.
+        to_builtins: applies the serializers and exclusions, but keeps what JSON cannot hold.
+        uses_base64: whether bytes are written as base64 unless the type says otherwise.
         steps: decode a payload. Each step takes the result of the one before.
         field_names: the names that the type declares, which are safe to show in an error.
     """
 
     dumps: tuple[Callable[[Any], bytes], ...]
     comparison: Comparison
+    to_builtins: Callable[[Any], Any] = lambda value: value
+    uses_base64: bool = True
     steps: tuple[LoadStep, ...]
     field_names: frozenset[str] = frozenset()
 
@@ -74,6 +79,7 @@ def format_for(kind: Any) -> JsonFormat:
     if _has_model_argument(kind) or has_pydantic_type(kind):
         return _pydantic_format(kind)
     plain = _scalar_format(unwrap(kind)[0]) if _is_scalar(kind) else _msgspec_format(kind)
+    check_nothing_is_ignored(kind)
     check_msgspec_can_encode(kind)
     return _checked_by_pydantic(plain, kind) if has_pydantic_constraint(kind) else plain
 
@@ -88,15 +94,13 @@ def _has_model_argument(kind: Any) -> bool:
 
 
 def _scalar_format(kind: type) -> JsonFormat:
-    def to_builtins(value: object) -> object:
-        import msgspec  # only for a value of another type, such as a UUID for a `str`
-
-        return msgspec.to_builtins(value)
-
-    encoder = json.JSONEncoder(ensure_ascii=False, default=to_builtins)
+    encoder = json.JSONEncoder(ensure_ascii=False, allow_nan=False)
 
     def dump(value: object) -> bytes:
-        return encoder.encode(value).encode()
+        if value is None or isinstance(value, str | int | float):
+            return encoder.encode(value).encode()
+        # Only a value of another type needs msgspec, such as a UUID for a `str`.
+        return _dump_with_msgspec(value)
 
     def load(payload: bytes | str) -> object:
         value = json.loads(payload if isinstance(payload, str) else str(payload, "utf-8"))
@@ -118,6 +122,7 @@ def _pydantic_format(kind: Any) -> JsonFormat:
     # pydantic defers the error of an incomplete model until its schema is read.
     names = frozenset(_pydantic_names(dict(adapter.core_schema)))
     check_pydantic_can_validate(kind)  # only now, with its forward references resolved
+    check_nothing_is_ignored(kind)
     dump = functools.partial(adapter.dump_json, by_alias=True, warnings="error")
     # A receiver may have a model of its own, which reads what pydantic writes. So keep that, and
     # add the names that this model reads. Replace it only if this model rejects it.
@@ -126,6 +131,8 @@ def _pydantic_format(kind: Any) -> JsonFormat:
     return JsonFormat(
         dumps=(dump, dump_both, functools.partial(dump_as_input, adapter)),
         comparison=Comparison(dump=to_json, sends_subclass_fields=as_any, guesses_unions=True),
+        to_builtins=functools.partial(adapter.dump_python, by_alias=True, warnings=False),
+        uses_base64=False,
         steps=(LoadStep(adapter.validate_json, _locate_pydantic),),
         field_names=names,
     )
@@ -187,7 +194,7 @@ def _pydantic_names(schema: object) -> Iterator[str]:
     if isinstance(schema, dict):
         if isinstance(fields := schema.get("fields"), dict):
             yield from fields
-        names = (schema.get("name"), schema.get("validation_alias"))
+        names = map(schema.get, ("name", "validation_alias", "serialization_alias"))
         yield from (name for name in names if isinstance(name, str))
         schema = list(schema.values())
     if isinstance(schema, list):
@@ -206,13 +213,22 @@ def _locate_pydantic(error: Exception) -> Iterable[object] | None:
     return (*first["loc"], *first.get("ctx", {}).get("leaf_path", ()))
 
 
-def _msgspec_format(kind: Any) -> JsonFormat:
+def _dump_with_msgspec(value: object) -> bytes:
     import msgspec
 
-    def to_base(value: object) -> object:
-        if isinstance(value, _Number):
-            return msgspec.Raw(value.text)
-        return str.__str__(value)  # raises TypeError for other types
+    return msgspec.json.encode(value, enc_hook=_to_base)
+
+
+def _to_base(value: object) -> object:
+    if isinstance(value, _Number):
+        import msgspec
+
+        return msgspec.Raw(value.text)
+    return str.__str__(value)  # raises TypeError for other types
+
+
+def _msgspec_format(kind: Any) -> JsonFormat:
+    import msgspec
 
     def from_base(subclass: Any, data: object) -> object:
         try:
@@ -232,10 +248,11 @@ def _msgspec_format(kind: Any) -> JsonFormat:
                 raise
         raise cause
 
-    dump = functools.partial(msgspec.json.encode, enc_hook=to_base)
+    dump = functools.partial(msgspec.json.encode, enc_hook=_to_base)
     return JsonFormat(
         dumps=(dump,),
         comparison=Comparison(dump=dump),
+        to_builtins=functools.partial(msgspec.to_builtins, enc_hook=_to_base),
         steps=(LoadStep(load, _locate_msgspec),),
         field_names=frozenset(_msgspec_names(kind)),
     )

@@ -21,9 +21,9 @@ from typing_extensions import TypedDict  # before Python 3.12, pydantic rejects 
 
 from plumtree_quic.api.constraints import (
     comes_from,
+    decorators_of,
     has_msgspec_constraint,
     has_pydantic_constraint,
-    is_pydantic_decorator,
     limits_of,
 )
 from plumtree_quic.api.type_hints import (
@@ -140,7 +140,7 @@ class _Mirrors:
         fields = fields_of(kind)
         config = getattr(cls, "__pydantic_config__", self.config)
         if is_record(cls) and not dataclasses.is_dataclass(cls):
-            has_own_rules = config is not self.config or _decorators_of(cls)
+            has_own_rules = config is not self.config or decorators_of(cls)
             if has_own_rules or any(map(has_pydantic_constraint, fields.values())):
                 raise TypeError(
                     f"pydantic cannot check its constraints in {cls.__name__}, an attrs class or a "
@@ -259,24 +259,10 @@ def _build(cls: Any, data: Any, validate_fields: Reader) -> Any:
     return instance
 
 
-def _decorators_of(cls: type) -> dict[str, Any]:
-    """Return the arguments of pydantic's decorators in `cls`, by method name."""
-    infos: dict[str, Any] = {}
-    for base in reversed(cls.__mro__):
-        # A pydantic dataclass moves them from its methods to this attribute.
-        if collected := vars(base).get("__pydantic_decorators__"):
-            for group in dataclasses.fields(collected):
-                infos |= {name: each.info for name, each in getattr(collected, group.name).items()}
-        for name, attribute in vars(base).items():
-            if is_pydantic_decorator(attribute):
-                infos[name] = attribute.decorator_info
-    return infos
-
-
 def _validators_of(cls: type, field_name: str | None) -> list[object]:
     """Return the validators that `cls` defines for one field, or with None, for the whole."""
     validators = []
-    for name, info in _decorators_of(cls).items():
+    for name, info in decorators_of(cls).items():
         decorator = info.decorator_repr
         if decorator in ("@validator", "@root_validator"):
             raise TypeError(f"{decorator} works only in a pydantic model")

@@ -26,10 +26,10 @@ FieldPath = tuple[object, ...]
 
 _SCALARS = frozenset((str, int, bool, bytes, float, type(None)))
 _SETS = (set, frozenset)
-_COLLECTIONS = (list, tuple, collections.deque, *_SETS)
+COLLECTIONS = (list, tuple, collections.deque, *_SETS)
 _MISSING = object()
 _UNTYPED = Position([Any])
-_SECRET_MASK = "*" * 10  # how pydantic writes a secret
+SECRET_MASK = "*" * 10  # how pydantic writes a secret
 
 
 def children(value: Any) -> Iterator[tuple[object, Any]]:
@@ -38,11 +38,26 @@ def children(value: Any) -> Iterator[tuple[object, Any]]:
     if isinstance(value, Mapping):
         yield from value.items()
     elif is_record(cls):
-        for field in _serialized_fields(cls):
+        for field in serialized_fields(cls):
             yield field.name, getattr(value, field.name, None)
-    elif isinstance(value, _COLLECTIONS):
+    elif isinstance(value, COLLECTIONS):
         for item in value:
             yield None, item
+
+
+def holds_iterator(value: object) -> bool:
+    """Return whether `value` contains an iterator, which can be encoded only once."""
+    seen: dict[int, object] = {}  # holds each part, so that its id is not reused
+    pending = [value]
+    while pending:
+        part = pending.pop()
+        if type(part) in _SCALARS or id(part) in seen:
+            continue
+        if isinstance(part, Iterator):
+            return True
+        seen[id(part)] = part
+        pending += (child for _, child in children(part))
+    return False
 
 
 @attrs.frozen(kw_only=True)
@@ -70,7 +85,7 @@ class Comparison:
             return None
         if is_root_model(sent) and not is_record(cls) and self._may_convert(position):
             return self.difference(sent.root, received, position)
-        if isinstance(received, _COLLECTIONS):
+        if isinstance(received, COLLECTIONS):
             return self._in_collection(sent, received, position)
         if cls not in _SCALARS and is_record(cls):
             return self._in_record(sent, received, position)
@@ -109,7 +124,7 @@ class Comparison:
                 return ()  # a union lists the subclass, but its base was chosen
         serialized_as: type = type(sent) if self.sends_subclass_fields else cls
         positions = position.fields(serialized_as)
-        for field in _serialized_fields(serialized_as):
+        for field in serialized_fields(serialized_as):
             value = getattr(sent, field.name, _MISSING)
             if field.exclude_if is None or not field.exclude_if(value):
                 copy = getattr(received, field.name, _MISSING)
@@ -125,11 +140,11 @@ class Comparison:
         self, sent: Any, received: Any, position: Position
     ) -> FieldPath | None:
         if is_record(type(sent)):
-            sent = _by_json_key(sent)
+            sent = by_json_key(sent)
         if not isinstance(sent, Mapping) or not self._may_convert(position):
             return ()
         cls: type = type(received)
-        fields = {field.key: field for field in _serialized_fields(cls)}
+        fields = {field.key: field for field in serialized_fields(cls)}
         tag = getattr(getattr(received, "__struct_config__", None), "tag_field", None)
         for key, value in sent.items():
             if (field := fields.get(key)) is not None:
@@ -143,7 +158,7 @@ class Comparison:
 
     def _in_mapping(self, sent: Any, received: Any, position: Position) -> FieldPath | None:
         if is_record(type(sent)) and self._may_convert(position):
-            fields = _by_json_key(sent)
+            fields = by_json_key(sent)
             if position.child(Slot.VALUE).is_untyped:
                 # The record decides what it sends: it may omit defaults, or add computed fields.
                 fields = {key: fields[key] for key in fields if key in received}
@@ -164,7 +179,7 @@ class Comparison:
         return None
 
     def _in_collection(self, sent: Any, received: Any, position: Position) -> FieldPath | None:
-        if not isinstance(sent, _COLLECTIONS):
+        if not isinstance(sent, COLLECTIONS):
             is_open = position.child(Slot.ITEM).is_untyped and self._may_convert(position)
             return None if is_open and not isinstance(received, _SETS) else ()
         if _SCALARS.issuperset(map(type, chain(sent, received))) and sent == received:
@@ -203,7 +218,8 @@ class _Field(NamedTuple):
 
 
 @functools.lru_cache(maxsize=1_024)
-def _serialized_fields(cls: type) -> list[_Field]:
+def serialized_fields(cls: type) -> list[_Field]:
+    """Return the fields of a record that its library encodes."""
     fields = []
     infos = pydantic_fields(cls)
     annotations = fields_of(cls)
@@ -221,9 +237,10 @@ def _serialized_fields(cls: type) -> list[_Field]:
     return fields
 
 
-def _by_json_key(record: Any) -> dict[str, Any]:
+def by_json_key(record: Any) -> dict[str, Any]:
+    """Return the values of those fields, by their names in JSON."""
     cls: type = type(record)
-    return {field.key: getattr(record, field.name, None) for field in _serialized_fields(cls)}
+    return {field.key: getattr(record, field.name, None) for field in serialized_fields(cls)}
 
 
 def _is_opaque(value: Any) -> bool:
@@ -234,9 +251,9 @@ def _is_opaque(value: Any) -> bool:
 
 def _is_lost(sent: Any, received: Any) -> bool:
     """Return whether an untyped value, which arrived as a JSON scalar, has lost its content."""
-    if isinstance(sent, (str, int, float, Mapping, *_COLLECTIONS)) or sent is None:
+    if isinstance(sent, (str, int, float, Mapping, *COLLECTIONS)) or sent is None:
         return not _is_equal(sent, received)
-    return hasattr(sent, "get_secret_value") and received == _SECRET_MASK
+    return hasattr(sent, "get_secret_value") and received == SECRET_MASK
 
 
 def _is_equal(sent: Any, received: Any) -> bool:

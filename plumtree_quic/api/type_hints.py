@@ -3,6 +3,7 @@
 import collections
 import dataclasses
 import inspect
+import sys
 import typing
 from types import UnionType
 from typing import Annotated, Any, NamedTuple
@@ -143,14 +144,35 @@ def annotations_of(cls: type) -> dict[str, Any]:
     elif attrs.has(cls):
         names = [field.name for field in attrs.fields(cls)]
     elif is_typed_dict(cls):
-        names = list(cls.__annotations__)
+        names = list(_own_annotations(cls))
     else:
         names = list(getattr(cls, "__struct_fields__", getattr(cls, "_fields", ())))
     try:
         hints = typing.get_type_hints(cls, include_extras=True) if names else {}
     except NameError:
-        hints = cls.__annotations__  # the library resolves the name, or refuses the type
+        hints = _own_annotations(cls)  # the library resolves the name, or refuses the type
     return {name: hints.get(name, Any) for name in names}
+
+
+def _own_annotations(cls: type) -> dict[str, Any]:
+    """Return the annotations in the body of `cls`, which may use names that are not defined."""
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        return annotationlib.get_annotations(cls, format=annotationlib.Format.FORWARDREF)
+    return inspect.get_annotations(cls)
+
+
+def defaults_of(cls: type) -> list[Any]:
+    """Return the default values of the fields of a record or NamedTuple."""
+    fields: list[Any] = [*pydantic_fields(cls).values(), *getattr(cls, "__attrs_attrs__", ())]
+    if dataclasses.is_dataclass(cls):
+        fields += dataclasses.fields(cls)
+    return [
+        *(field.default for field in fields),
+        *getattr(cls, "__struct_defaults__", ()),
+        *getattr(cls, "_field_defaults", {}).values(),
+    ]
 
 
 def inherited_arguments(cls: type) -> list[Any]:
@@ -179,7 +201,7 @@ def _bindings_by_field(kind: Any) -> dict[str, dict[Any, Any]]:
     for base in reversed(_bases_of(cls)):
         by_field |= _bindings_by_field(_substitute(base, own))
     if own:
-        for name in inspect.get_annotations(cls):
+        for name in _own_annotations(cls):
             if not (is_typed_dict(cls) and name in by_field):  # it repeats inherited annotations
                 by_field[name] = own
     return by_field

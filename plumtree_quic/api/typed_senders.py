@@ -1,13 +1,18 @@
-"""Typed topics and handlers, for senders. They work with nodes and clients, blocking or not."""
+"""Typed topics and handlers. They work with nodes and clients, blocking or not."""
 
+import functools
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from typing import Any, Generic, Protocol, TypedDict, TypeVar, Unpack, overload
 
 from plumtree_quic.api.codecs import codec_for
 from plumtree_quic.api.members import Member
+from plumtree_quic.api.serializers import has_custom_output
+from plumtree_quic.api.subscribe import DecodingTopic, SubscriberFunction
 from plumtree_quic.api.type_hints import members_of
-from plumtree_quic.concurrency.user_code import is_awaitable
+from plumtree_quic.api.typed_functions import read_parameters, takes_message, with_decoding
+from plumtree_quic.concurrency.user_code import is_awaitable, name_of
 from plumtree_quic.config.arguments import check_string
+from plumtree_quic.config.patterns import Topic
 from plumtree_quic.errors import ConfigError
 
 _T = TypeVar("_T")
@@ -44,13 +49,26 @@ class _PublishOptions(_Options, total=False):
 
 def _encoder_for(kind: object) -> Callable[[Any], bytes]:
     # A receiver of `bytes` cannot use `@typed`, so it expects them unchanged.
-    return (lambda payload: payload) if kind is bytes else codec_for(kind).encode
+    if kind is bytes:
+        return lambda payload: payload
+    codec = codec_for(kind)
+    # Both sides share this type, unless its author shapes the JSON for receivers with another.
+    if_invalid = None if has_custom_output(kind) else ConfigError
+    return functools.partial(codec.encode, if_invalid=if_invalid, prefer_valid=True)
 
 
-class TypedTopic(Generic[_T]):
+def _decoder_for(kind: object) -> Callable[[bytes], Any]:
+    return bytes if kind is bytes else codec_for(kind).decode
+
+
+class TypedTopic(DecodingTopic, Generic[_T]):
     """A topic whose payloads have the type `kind`. `bytes` are sent unchanged, not as JSON.
 
     For a type that is not a class, name it twice: ``TypedTopic[A | B]("events", A | B)``.
+
+    `subscriber` and `subscribe` accept it in place of its name. A subscriber gets the decoded
+    value, as with `typed`, unless it is already `@typed` or its first parameter is annotated as a
+    `Message`. A subscription yields messages, whose payloads you can pass to `decode`.
 
     Raises:
         ConfigError: the type has no JSON form.
@@ -62,13 +80,36 @@ class TypedTopic(Generic[_T]):
     def __init__(self, name: str, kind: object) -> None: ...
     def __init__(self, name: str, kind: object) -> None:
         self.name = check_string("name", name)
+        self._kind = kind
         self._encode = _encoder_for(kind)
+        self._decode = _decoder_for(kind)
+        self._topic = Topic(name) if isinstance(name, Topic) else self.name
 
     def publish(
         self, node: _Publisher[_Result], value: _T, **options: Unpack[_PublishOptions]
     ) -> _Result:
         """Encode `value`, and return the result of `node.broadcast`, which takes the `options`."""
         return node.broadcast(self._encode(value), self.name, **options)
+
+    def decode(self, payload: bytes) -> _T:
+        """Return the value in the payload of a message. Raises InvalidPayload."""
+        value: _T = self._decode(payload)
+        return value
+
+    def _subscriber_for(
+        self, function: Callable[..., Any], *, is_only_topic: bool
+    ) -> SubscriberFunction:
+        if takes_message(function, self._kind):
+            return function
+        label = f"subscriber {name_of(function)}"
+        if not is_only_topic:
+            raise ConfigError(
+                f"{label} has a list of topics, so it does not get decoded values: put @typed "
+                "below the registration, or annotate its parameter as a Message"
+            )
+        _, item_parameter = read_parameters(label, function)
+        # Nothing reads a subscriber's result.
+        return with_decoding(function, item_parameter, self._decode, lambda _result: b"")
 
 
 class TypedHandler(Generic[_T, _Reply]):
@@ -86,7 +127,7 @@ class TypedHandler(Generic[_T, _Reply]):
         self.name = check_string("name", name)
         self._encode_request = _encoder_for(request_kind)
         # `@typed` sends a result of type `bytes` unchanged.
-        self._decode_reply = bytes if reply_kind is bytes else codec_for(reply_kind).decode
+        self._decode_reply = _decoder_for(reply_kind)
         if reply_kind is not bytes and bytes in members_of(reply_kind):
             raise ConfigError(
                 f"reply_kind cannot be {reply_kind}, because a handler sends bytes without "

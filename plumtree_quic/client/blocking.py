@@ -6,9 +6,9 @@ Importing this module is cheap. Its dependencies are loaded when the first clien
 import contextlib
 import os
 import weakref
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, overload
 
 from plumtree_quic.client import DEFAULT_BUFFER, DEFAULT_BUFFER_BYTES, resolve_state_dir
 from plumtree_quic.client.arguments import Payload, check_on_gap, parse_timeout
@@ -22,7 +22,13 @@ if TYPE_CHECKING:
     from plumtree_quic.api.members import Member
     from plumtree_quic.api.message import Message
     from plumtree_quic.api.results import Reply
-    from plumtree_quic.api.subscribe import WhenFull
+    from plumtree_quic.api.subscribe import MessageTopics, WhenFull
+    from plumtree_quic.api.subscriber_types import (
+        ClientSubscriberOptions,
+        TypedDecorator,
+        TypedSubscriber,
+    )
+    from plumtree_quic.api.typed_senders import TypedTopic
     from plumtree_quic.api.work import KeyFunction
     from plumtree_quic.client.calls import Operation, ReplyStream
     from plumtree_quic.client.maps import ClientMap
@@ -209,7 +215,7 @@ class Client:
 
     def subscribe(
         self,
-        topic: str | Collection[str] | None = None,
+        topic: "MessageTopics | TypedTopic[Any] | None" = None,
         *,
         own: bool = False,
         buffer: int = DEFAULT_BUFFER,
@@ -261,7 +267,7 @@ class Client:
     @overload
     def subscriber(
         self,
-        topic: str | Collection[str] | None = None,
+        topic: "MessageTopics | None" = None,
         *,
         own: bool = False,
         order: Literal["unordered", "fifo"] = "unordered",
@@ -279,7 +285,7 @@ class Client:
     @overload
     def subscriber(
         self,
-        topic: str | Collection[str] | None,
+        topic: "MessageTopics | None",
         function: _S,
         *,
         own: bool = False,
@@ -295,10 +301,23 @@ class Client:
         group: None = None,
     ) -> _S: ...
 
+    @overload
+    def subscriber(
+        self, topic: "TypedTopic[_T]", **options: "Unpack[ClientSubscriberOptions]"
+    ) -> "TypedDecorator[_T]": ...
+
+    @overload
     def subscriber(
         self,
-        topic: str | Collection[str] | None = None,
-        function: _S | None = None,
+        topic: "TypedTopic[_T]",
+        function: "TypedSubscriber[_T]",
+        **options: "Unpack[ClientSubscriberOptions]",
+    ) -> Callable[..., Any]: ...
+
+    def subscriber(
+        self,
+        topic: "MessageTopics | TypedTopic[Any] | None" = None,
+        function: Callable[..., Any] | None = None,
         *,
         own: bool = False,
         order: Literal["unordered", "fifo"] = "unordered",
@@ -311,7 +330,7 @@ class Client:
         retries: int = 0,
         dead_letter: str | None = None,
         group: None = None,
-    ) -> _S | Callable[[_S], _S]:
+    ) -> Callable[..., Any]:
         """Register a function to be called with each message on `topic` until `close`.
 
         ::
@@ -333,8 +352,9 @@ class Client:
         `own`, `order`, `since`, `ack`, `name` and `on_gap` work as in `subscribe`, except that
         `on_gap` is also called once at the start. If the node rejects the subscription, the client
         logs the reason and retries. For `concurrency`, `key`, `retries` and `dead_letter`, see
-        `Node.subscriber`. A client cannot join a `group`.
+        `Node.subscriber`, as for a `TypedTopic`. A client cannot join a `group`.
         """
+        from plumtree_quic.api.subscribe import subscriber_for
         from plumtree_quic.client.subscribers.subscriber import Subscriber
         from plumtree_quic.concurrency.user_code import check_subscriber_decorator
 
@@ -348,8 +368,9 @@ class Client:
             "group": group,
         }
 
-        def register(function: _S) -> _S:
-            subscriber = Subscriber(topic, function, on_gap, options, work, self._spans)
+        def register(function: Callable[..., Any]) -> Callable[..., Any]:
+            receive = subscriber_for(topic, function)
+            subscriber = Subscriber(topic, receive, on_gap, options, work, self._spans)
             workers.check_thread_support()
             # Do not start a durable subscription in gunicorn's master. Only one process can have it
             # open, so gunicorn's workers would be locked out. Under gevent, the master would not

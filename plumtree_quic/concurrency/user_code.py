@@ -7,6 +7,7 @@ an awaitable (as a decorated `async def` does), that is awaited on the loop.
 import contextlib
 import inspect
 import logging
+import sys
 import weakref
 from collections.abc import Awaitable, Callable
 from contextvars import Context, ContextVar
@@ -67,6 +68,15 @@ def discard(result: object) -> None:
         result.close()
 
 
+def signature_of(function: Callable[..., object]) -> inspect.Signature:
+    """Like `inspect.signature`, but an annotation may use a name that is not defined."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(function, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function)
+
+
 def check_function(label: str, function: object, *arguments: str) -> bool:
     """Validate a user function, and return whether it is an `async def`.
 
@@ -78,7 +88,7 @@ def check_function(label: str, function: object, *arguments: str) -> bool:
     if any(inspect.isgeneratorfunction(fn) or inspect.isasyncgenfunction(fn) for fn in callables):
         raise ConfigError(f"{label} contains `yield`, so calling it does nothing: use `return`")
     try:
-        inspect.signature(function).bind(*arguments)
+        signature_of(function).bind(*arguments)
     except TypeError:
         expected_arguments = f"one argument, {arguments[0]}" if arguments else "no arguments"
         raise ConfigError(f"{label}: {name_of(function)} must take {expected_arguments}")

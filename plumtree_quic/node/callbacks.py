@@ -14,6 +14,7 @@ from types import CodeType, FunctionType
 from plumtree_quic.api.delegate import Delegate
 from plumtree_quic.api.failures import Failures
 from plumtree_quic.api.message import Message, decode_messages
+from plumtree_quic.concurrency.user_code import signature_of
 from plumtree_quic.config.arguments import check_bytes
 from plumtree_quic.errors import ConfigError, MessageTooLarge, RejectedPayload, WireError, quote
 from plumtree_quic.ids import NodeId
@@ -178,9 +179,9 @@ def _check_method(label: str, name: str, method: object) -> None:
             f"{label} is `async def` or contains `yield`, but callbacks are never awaited: "
             f"write a plain `def`, {hint}"
         )
-    parameters = list(inspect.signature(_DELEGATE_METHODS[name]).parameters)[1:]
+    parameters = list(signature_of(_DELEGATE_METHODS[name]).parameters)[1:]
     try:
-        inspect.signature(method).bind(*parameters)
+        signature_of(method).bind(*parameters)
     except TypeError:
         raise ConfigError(f"{label} must take the arguments ({', '.join(parameters)})")
     except ValueError:

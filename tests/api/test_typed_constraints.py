@@ -1,6 +1,8 @@
 """pydantic's constraints outside its models: they are enforced, and change nothing else."""
 
 import datetime
+import types
+import warnings
 from collections.abc import Collection
 from dataclasses import dataclass, field, make_dataclass
 from decimal import Decimal
@@ -10,7 +12,7 @@ import attrs
 import msgspec
 import pydantic
 import pytest
-from pydantic import BeforeValidator, Field, PositiveInt
+from pydantic import BeforeValidator, Field, PositiveInt, v1
 from pydantic_core import core_schema
 
 from plumtree_quic import ConfigError, InvalidPayload
@@ -249,3 +251,62 @@ def test_inherited_field_that_a_model_would_not_validate_is_refused():
     with pytest.raises(ConfigError, match="declare the field again"):
         decode(b"{}", pydantic.RootModel[Event])
     assert decode(b'{"body":{"cents":1}}', pydantic.RootModel[Repeated]).root == Repeated(Line(1))
+
+
+def class_with(style, kind, **default):
+    """Return a class with one field, `value`, whose default may be given under that name."""
+    body = {"__annotations__": {"value": kind}, "__module__": __name__, **default}
+    if style == "NamedTuple":
+        return types.new_class("Record", (NamedTuple,), exec_body=lambda ns: ns.update(body))
+    base = {"model": pydantic.BaseModel, "Struct": msgspec.Struct}.get(style, object)
+    decorators = {
+        "dataclass": dataclass,
+        "pydantic dataclass": pydantic.dataclasses.dataclass,
+        "attrs": attrs.define,
+    }
+    return decorators.get(style, lambda cls: cls)(type(base)("Record", (base,), body))
+
+
+STYLES = ["model", "dataclass", "pydantic dataclass", "attrs", "Struct", "NamedTuple"]
+
+
+@pytest.mark.parametrize("style", STYLES)
+@pytest.mark.parametrize(
+    "limit", [{"gt": 0}, {"regex": "a"}, {"pattern": "a"}, {"min_items": 1}, {"const": True}]
+)
+def test_constraint_of_pydantic_1_is_refused(style, limit):
+    annotated = class_with(style, list[Annotated[Any, v1.Field(**limit)]])
+    with_default = class_with(style, Any, value=v1.Field(1, **limit))
+    for kind in (annotated, dict[str, with_default]):
+        with pytest.raises(ConfigError, match=r"pydantic\.v1 would be ignored"):
+            decode(b"{}", kind)
+
+
+@pytest.mark.parametrize("style", STYLES)
+@pytest.mark.parametrize("make_field", [Field, v1.Field])
+def test_field_without_a_constraint_is_accepted(style, make_field):
+    kind = class_with(style, Annotated[int, make_field(title="Price", description="in cents")])
+    assert decode(encode(kind(value=1)), kind).value == 1
+
+
+def test_validator_and_type_of_pydantic_1_are_refused():
+    @dataclass
+    class Checked:
+        value: int
+
+        @v1.validator("value", allow_reuse=True)
+        def is_positive(cls, value):
+            assert value > 0
+
+    class Model(v1.BaseModel):
+        value: int
+
+    for kind in (Checked, Model, Envelope[v1.PositiveInt]):
+        with warnings.catch_warnings(action="ignore"), pytest.raises(ConfigError):
+            decode(b'{"value":-1}', kind)
+
+
+@pytest.mark.parametrize("style", ["attrs", "Struct", "NamedTuple"])
+def test_constraint_in_a_default_that_pydantic_never_sees_is_refused(style):
+    with pytest.raises(ConfigError, match="cannot check a Field that is a default"):
+        decode(b"{}", class_with(style, int, value=Field(1, gt=0)))

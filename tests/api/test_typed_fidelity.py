@@ -277,45 +277,76 @@ Masked = Annotated[str, pydantic.PlainSerializer(lambda text: "...")]
         record(dict)({"SECRET": math.nan}),
         record(float)(math.nan),
         AlwaysEqual(math.inf),
-        model(Doubled)(value="SECRET"),
-        model(Annotated[Any, pydantic.AfterValidator(lambda text: 2 * text)])(value="SECRET"),
-        model(Masked)(value="SECRET"),
         model(Cat | Dog)(value=Dog(value="SECRET")),
         model(Cat | Kitten)(value=Kitten(value="SECRET")),
-        model(dict | Cat)(value=Cat(value="SECRET")),
-        model(str | datetime.date | dict)(value=datetime.date(2020, 1, 1)),
-        model(tuple[str | datetime.date, Any])(value=(datetime.date(2020, 1, 1), None)),
-        model(dict[int | str, Any])(value={1: "SECRET"}),
-        model(list[int] | tuple[int, ...])(value=(1,)),
         record(tuple[str, Any])((b"SECRET", None)),
-        model(str, Field(exclude=True))(value="SECRET"),
         model(bytes)(value=b"SECRET\xff"),
         model(int).model_construct(value="SECRET"),
-        record(int)("SECRET"),
-        record(PositiveInt)(-1),
-        record(Base)({"name": "a", "SECRET": "SECRET"}),
         record(AlwaysEqual)({"value": math.inf}),
         record(str)(b"SECRET"),
         record(bytes)("SECRET12"),
-        record(float)(2**60 + 1),
         record(set[float | None])([math.inf]),
         record(dict[int, int])({1: 1, "1": 2}),
-        model(dict[Doubled, int])(value={"SECRET": 1}),
-        model(set[int] | list[int])(value={1}),
-        model(str | uuid.UUID)(value=str(uuid.UUID(int=1))),
         model(Any)(value=pydantic.RootModel[SecretStr]("SECRET")),
         model(Any)(value=model(SecretStr, Field(alias="key"))(key="SECRET")),
         record(Any)(Renamed(unit_price=math.nan)),
-        record(Base)(Extended("SECRET", "SECRET")),
         record(list[dict[str, int]])([{"SECRET": Opaque("SECRET")}]),
     ],
 )
-def test_value_that_would_change_is_refused_by_field(value):
+def test_value_that_would_be_corrupted_is_refused_by_field(value):
     with pytest.raises(ConfigError, match=r"field value\b") as raised:
         encode(value)
     assert "SECRET" not in str(raised.value)
     assert raised.value.__context__ is None
     assert raised.value.__cause__ is None
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        model(Doubled)(value="a"),
+        model(Annotated[Any, pydantic.AfterValidator(lambda text: 2 * text)])(value="a"),
+        model(Masked)(value="a"),
+        model(dict | Cat)(value=Cat(value="a")),
+        model(str | datetime.date | dict)(value=datetime.date(2020, 1, 1)),
+        model(tuple[str | datetime.date, Any])(value=(datetime.date(2020, 1, 1), None)),
+        model(dict[int | str, Any])(value={1: "a"}),
+        model(list[int] | tuple[int, ...])(value=(1,)),
+        model(str, Field(exclude=True))(value="a"),
+        record(int)("a"),
+        record(PositiveInt)(-1),
+        record(Base)({"name": "a", "extra": "b"}),
+        record(float)(2**60 + 1),
+        model(dict[Doubled, int])(value={"a": 1}),
+        model(set[int] | list[int])(value={1}),
+        model(str | uuid.UUID)(value=str(uuid.UUID(int=1))),
+        record(Base)(Extended("a", "a")),
+    ],
+)
+def test_value_that_changes_as_its_type_says_gets_the_json_of_its_library(value):
+    is_model = isinstance(value, BaseModel)
+    expected = value.model_dump_json().encode() if is_model else msgspec.json.encode(value)
+    assert encode(value) == expected
+
+
+Rounded = Annotated[float, pydantic.PlainSerializer(round)]
+
+
+def test_rounded_value_is_not_replaced_by_the_default_of_its_alias():
+    kind = model(Rounded, Field(0, serialization_alias="Value"))
+    assert encode(kind(value=1.25)) == b'{"Value":1,"value":1}'
+
+
+def test_iterator_is_not_encoded_again_for_an_alias():
+    kind = model(Any, Field(serialization_alias="Value"))
+    assert encode(kind(value=iter([1, 2]))) == b'{"Value":[1,2]}'
+
+
+def test_error_of_the_receivers_code_does_not_stop_the_sender():
+    errors = []
+    value = flaky_type("model", errors)(value=1)
+    errors += 3 * [ConnectionError()]
+    assert encode(value) == b'{"value":1}'
 
 
 def test_tuple_is_accepted_for_a_sequence_in_a_union():

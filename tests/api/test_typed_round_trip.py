@@ -68,13 +68,7 @@ def leaves(library):
     if library != "pydantic":
         return shapes
     secrets = st.text("abc", min_size=1).map(pydantic.SecretStr)
-    return [
-        *shapes,
-        leaf(pydantic.SecretStr, secrets, lambda value: True),
-        # In JSON, a date is also a valid string.
-        leaf(str | datetime.date, st.dates(), lambda value: True),
-        leaf(str | datetime.date | dict, st.dates(), lambda value: True),
-    ]
+    return [*shapes, leaf(pydantic.SecretStr, secrets, lambda value: True)]
 
 
 def collect(build, pairs):

@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 from dataclasses import dataclass
+from typing import Annotated
 
 import pydantic
 import pytest
@@ -125,3 +126,22 @@ def test_type_without_a_json_form_is_rejected_at_once():
         TypedTopic("events", asyncio.Event)
     with pytest.raises(ConfigError):
         TypedHandler("event", int, asyncio.Event)
+
+
+async def test_sender_checks_its_type_unless_the_type_shapes_the_json(node):
+    class User(pydantic.BaseModel):
+        name: str = pydantic.Field(serialization_alias="Name")
+        password: str = pydantic.Field(exclude=True)
+
+    class Reading(pydantic.BaseModel):
+        celsius: Annotated[float, pydantic.PlainSerializer(round)] = pydantic.Field(
+            serialization_alias="C"
+        )
+
+    with pytest.raises(ConfigError, match="field tax"):
+        await TypedTopic("t", Quote).publish(node, Quote("text", ""))
+    async with node.subscribe("t", own=True) as messages:
+        await TypedTopic("t", list[User]).publish(node, [User(name="ada", password="x")])
+        assert (await anext(messages)).payload == b'[{"Name":"ada"}]'
+        await TypedTopic("t", Reading).publish(node, Reading(celsius=1.25))
+        assert decode((await anext(messages)).payload, Reading).celsius == 1

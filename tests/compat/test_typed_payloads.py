@@ -1,10 +1,14 @@
 """Typed payloads that a release encoded correctly keep their form, and still decode."""
 
+import json
 import subprocess
 import sys
 
+import pytest
+
+from plumtree_quic.testing import run_in_virtual_time
 from plumtree_quic.typed import decode
-from tests.compat import typed_payloads
+from tests.compat import typed_payloads, typed_programs
 from tests.compat.conftest import since
 
 
@@ -16,3 +20,26 @@ def test_payloads_keep_their_form_and_decode(released, tmp_path):
     assert payloads == typed_payloads.payloads()
     for payload, (value, kind) in zip(payloads, typed_payloads.SAMPLES, strict=False):
         assert decode(payload, kind) == value
+
+
+@pytest.fixture(scope="module")
+def results():
+    return run_in_virtual_time(typed_programs.main())
+
+
+@since("0.3.0")
+def test_programs_send_what_they_sent_before(release, released, results, tmp_path):
+    command = [sys.executable, typed_programs.__file__]
+    before = json.loads(subprocess.check_output(command, env=released, cwd=tmp_path))
+    labels = typed_programs.INTENDED.keys()
+    if release == "0.3.0":
+        # Each sample is a program that ran, and each corrupted one lost its value in silence.
+        assert [label for label in before if before[label]["by_encode"] is None] == []
+        labels -= typed_programs.CORRECTED_IN_0_4_0
+    for label in labels:
+        accepted = {way: text for way, text in before[label].items() if text is not None}
+        assert {way: results[label][way] for way in accepted} == accepted, label
+
+
+def test_corrupted_values_are_rejected(results):
+    assert [label for label in typed_programs.CORRUPTED if any(results[label].values())] == []

@@ -58,7 +58,7 @@ from plumtree_quic.testing import (
     fake_nodes,
     run_in_virtual_time,
 )
-from plumtree_quic.typed import TypedHandler, TypedTopic
+from plumtree_quic.typed import TypedHandler, TypedTopic, typed
 
 
 def credentials(directory: Path) -> QuicConfig:
@@ -376,6 +376,34 @@ def tests_without_asyncio() -> None:
 async def single_message_test() -> None:
     shop, _ = fake_nodes(2)
     assert_type(shop, Node)
+
+
+def typed_subscribers(
+    node: Node, blocking: BlockingNode, client: Client, async_client: AsyncClient
+) -> None:
+    numbers = TypedTopic("numbers", list[int])
+
+    @node.subscriber(numbers, group="sums")
+    @blocking.subscriber(numbers, retries=1)
+    @client.subscriber(numbers, own=True)
+    def total(values: list[int]) -> int:
+        return sum(values)
+
+    @async_client.subscriber(numbers)
+    async def with_message(values: list[int], message: Message) -> None: ...
+
+    @node.subscriber(numbers)
+    @node.subscriber([numbers, "other"])
+    @typed
+    async def own_type(values: list[float]) -> None: ...
+
+    assert_type(total([1]), int)
+    node.subscriber(numbers, total)
+    blocking.subscriber(numbers, with_message)
+    client.subscriber(numbers, own_type)
+    for message in client.subscribe(numbers):
+        assert_type(numbers.decode(message.payload), list[int])
+    assert_type(node.subscribe([numbers, "other"]), Subscription)
 
 
 async def typed_senders(

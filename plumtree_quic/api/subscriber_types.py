@@ -1,0 +1,54 @@
+"""Static types for the overloads of `subscriber` that take a `TypedTopic`."""
+
+import datetime
+from collections.abc import Callable, Collection
+from typing import Literal, Protocol, TypeAlias, TypedDict, TypeVar, overload
+
+from plumtree_quic.api.message import Message
+from plumtree_quic.api.subscribe import OnGap, SubscriberFunction
+from plumtree_quic.api.work import KeyFunction
+
+_T = TypeVar("_T")
+_Result = TypeVar("_Result")
+_S = TypeVar("_S", bound=SubscriberFunction)
+
+TypedSubscriber: TypeAlias = (
+    Callable[[_T], object] | Callable[[_T, Message], object] | SubscriberFunction
+)
+
+
+class TypedDecorator(Protocol[_T]):
+    """Registers a subscriber for values of one type, and returns it unchanged."""
+
+    @overload
+    def __call__(self, function: Callable[[_T], _Result], /) -> Callable[[_T], _Result]: ...
+    @overload
+    def __call__(
+        self, function: Callable[[_T, Message], _Result], /
+    ) -> Callable[[_T, Message], _Result]: ...
+    @overload
+    def __call__(self, function: _S, /) -> _S: ...
+
+
+class ClientSubscriberOptions(TypedDict, total=False):
+    """The keyword arguments of a client's `subscriber`."""
+
+    own: bool
+    order: Literal["unordered", "fifo"]
+    since: datetime.datetime | float | None
+    ack: Literal["auto", "manual"]
+    name: str
+    on_gap: OnGap | None
+    concurrency: int
+    key: KeyFunction | None
+    retries: int
+    dead_letter: str | None
+
+
+class NodeSubscriberOptions(ClientSubscriberOptions, total=False):
+    """The keyword arguments of `Node.subscriber`."""
+
+    group: str | None
+    replicas: str | Collection[str] | None
+    durable: bool
+    keepers: str | Collection[str] | None
