@@ -142,7 +142,7 @@ def publish(
     "--since",
     "max_age",
     metavar="DURATION",
-    help="Also replay stored messages up to this age (e.g. 30s, 10m, 2h), or 'all' for any age.",
+    help="Also replay stored messages up to this age (e.g. 30s, 2h, 1d), or 'all' for any age.",
 )
 @click.option("--own", is_flag=True, help="Include messages from this node and its local clients.")
 def subscribe(

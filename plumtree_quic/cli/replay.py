@@ -26,7 +26,7 @@ from plumtree_quic.errors import PlumtreeError, escape
     "max_age",
     required=True,
     metavar="DURATION",
-    help="Replay the letters up to this age (e.g. 30s, 10m, 2h), or 'all' for any age.",
+    help="Replay the letters up to this age (e.g. 30s, 2h, 1d), or 'all' for any age.",
 )
 @click.option("--dry-run", is_flag=True, help="Check and list the letters, but publish nothing.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per letter.")

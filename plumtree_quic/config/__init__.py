@@ -4,8 +4,8 @@ Configuration objects are immutable and validated on construction. A `ConfigErro
 the value and the allowed values. `attrs.evolve` returns a modified, revalidated copy.
 
 Durations are floats in seconds. As strings they may have a unit: ``200ms``, ``1.5s``, ``2m``,
-``1h``. The string ``none`` means None. Stray whitespace and quotes from env files and shells are
-stripped, and ``~`` and ``$NAME`` in paths are expanded.
+``1h``, ``1d``. The string ``none`` means None. Stray whitespace and quotes from env files and
+shells are stripped, and ``~`` and ``$NAME`` in paths are expanded.
 
 Settings come from four sources, in order of precedence: command-line arguments, the environment,
 the configuration file and the preset. `Settings` records each value and its source. A field's

@@ -253,10 +253,17 @@ def test_maintenance_can_be_disabled():
         (".5", 0.5),
         ("1_000", 1000.0),
         ("5e1ms", 0.05),
+        ("1d", 86_400),
+        ("1.5 d", 129_600),
     ],
 )
 def test_duration_may_have_a_unit(text, seconds):
     assert parse_duration(text) == pytest.approx(seconds)
+
+
+def test_retention_may_be_given_in_days():
+    config = PlumtreeConfig.from_env({"PLUMTREE_STORAGE__RETENTION": "7d"})
+    assert config.storage.retention == 604_800
 
 
 @pytest.mark.parametrize("text", ["", "s", "5 parsecs", "-1s", "1__0", "1,5s", "٣s", "inf", "1s2"])
