@@ -59,6 +59,47 @@ def test_running_node_does_not_load_unused_features(tmp_path):
     assert UNUSED_MODULES.intersection(result.stdout.split()) == set()
 
 
+WITHOUT_FURTHER_IMPORTS = """
+import asyncio, sys
+from plumtree_quic import Node, PlumtreeConfig, QuicConfig, StorageConfig
+
+def make_node(name):
+    quic = QuicConfig(f"{name}.crt", f"{name}.key", "ca.crt")
+    config = PlumtreeConfig.lan(max_message_size=1 << 20, storage=StorageConfig(enabled=True))
+    return Node(quic, config, listen="127.0.0.1:0", state_dir=name)
+
+class Recorder:
+    def find_spec(self, name, *_):
+        print(name)
+
+async def main():
+    a, b = make_node("a"), make_node("b")
+    a.handler("echo")(lambda request: request.payload)
+    async with a, b:
+        sys.meta_path.insert(0, Recorder())
+        await b.join([a.address.replace("127.0.0.1", "localhost")])
+        await a.wait_for_peers(1)
+        async with a.subscribe("t") as subscription:
+            receipt = await b.broadcast(bytes(200_000), "t")
+            await anext(subscription)
+            await receipt.covered(1)
+        await b.request_any(b"x", handler="echo")
+        a.health(), a.stats(), a.members()
+
+asyncio.run(main())
+"""
+
+
+def test_started_node_needs_no_further_imports(tmp_path):
+    """After dropping its privileges, a service may be unable to read its own code."""
+    ca = DevCa.create(tmp_path)
+    ca.issue("a")
+    ca.issue("b")
+    command = [sys.executable, "-c", WITHOUT_FURTHER_IMPORTS]
+    result = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path)
+    assert (result.returncode, result.stdout) == (0, ""), result.stderr
+
+
 @pytest.mark.parametrize(
     "name", rest_slow(["Node", "Client", "BlockingNode", "Request", "Message"], 2)
 )

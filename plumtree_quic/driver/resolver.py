@@ -5,6 +5,7 @@ and both `asyncio.run` and the interpreter wait for them on exit. A lookup block
 if one nameserver is down, and for 10 s or more if two are.
 """
 
+import encodings.idna  # noqa: F401 - getaddrinfo would load it late, perhaps after setuid
 import logging
 import socket
 import threading

@@ -14,14 +14,14 @@ import pytest
 from tests.rigs.nodes import collect, node, running
 from tests.rigs.pages import ROOT, blocks
 from tests.rigs.pki import Pki
-from tests.rigs.systems import NATIVE, python
+from tests.rigs.systems import AS_ROOT, NATIVE, python
 
 
 @pytest.mark.slow
 @pytest.mark.linux
 @pytest.mark.skipif(not shutil.which("nft"), reason="needs nftables")
 def test_documented_rules_drop_floods_and_pass_cluster_traffic():
-    python(NATIVE, __file__, prefix=("unshare", "--net", "--map-root-user"))
+    python(NATIVE, __file__, prefix=("unshare", "--net", *AS_ROOT))
 
 
 def rules_that_dropped():

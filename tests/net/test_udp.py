@@ -15,6 +15,7 @@ from plumtree_quic.config.addresses import numeric_address, parse_address
 from plumtree_quic.errors import ConfigError, LinkError
 from plumtree_quic.net import udp
 from plumtree_quic.net.udp import UdpSocket, reaches_socket
+from tests.rigs.systems import AS_ROOT
 
 pytestmark = pytest.mark.aioquic
 
@@ -191,7 +192,7 @@ asyncio.run(main())
 @pytest.mark.linux
 async def test_oversized_packet_is_dropped_instead_of_fragmented():
     """Covers single and batched sends, over IPv4 and IPv6, with an MTU of 1,400 bytes."""
-    namespace = ["unshare", "--net", "--map-root-user"]
+    namespace = ["unshare", "--net", *AS_ROOT]
     try:
         subprocess.run([*namespace, "ip", "link"], check=True, capture_output=True)
     except (OSError, subprocess.CalledProcessError):

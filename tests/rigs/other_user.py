@@ -18,13 +18,17 @@ UID = 61_001
 GROUP = 61_002 if IS_ROOT else os.getegid()
 OTHER = 61_003
 
-# The other user may be unable to read Python or the package, so import everything first.
+# The other user may be unable to read Python or the checkout. So import all that clients load on
+# demand, and then disable imports, which makes the outcome the same wherever the checkout is.
 _PRELUDE = """
-import asyncio, json, os, sys
-import plumtree_quic.client.asynchronous, plumtree_quic.client.subscribers.subscriber
-import plumtree_quic.node
+import asyncio, importlib, json, os, pkgutil, sys
+import plumtree_quic.api, plumtree_quic.client, plumtree_quic.observe.health
 from plumtree_quic import Client
 from plumtree_quic.admin.control_client import send_request, socket_path
+for package in (plumtree_quic.api, plumtree_quic.client):
+    for module in pkgutil.walk_packages(package.__path__, package.__name__ + "."):
+        importlib.import_module(module.name)
+sys.meta_path[:] = [importlib.machinery.BuiltinImporter, importlib.machinery.FrozenImporter]
 state_dir, uid, *gids = json.loads(sys.argv[1])
 if uid:
     os.setgroups(gids[1:])

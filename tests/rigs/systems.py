@@ -10,6 +10,9 @@ from tests.rigs.waiting import WAIT_S
 ROOT = Path(__file__).parents[2]
 NATIVE = {"PYTHONPATH": str(ROOT)}
 MACOS = {"PYTHONPATH": f"{ROOT / 'tests/rigs/macos'}:{ROOT}"}
+# Options for `unshare`. Root needs no user namespace, and in one could not read a checkout in
+# another user's home directory.
+AS_ROOT = () if os.geteuid() == 0 else ("--map-root-user",)
 
 
 def python(env, *arguments, prefix=(), status=0):

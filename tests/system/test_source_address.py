@@ -15,7 +15,7 @@ from plumtree_quic.net.udp import UdpSocket
 from tests.rigs.engines import BOTH
 from tests.rigs.nodes import collect, node, quic
 from tests.rigs.pki import Pki
-from tests.rigs.systems import MACOS, NATIVE, python
+from tests.rigs.systems import AS_ROOT, MACOS, NATIVE, python
 from tests.rigs.waiting import until
 
 # The wildcard, the dialer's address (the kernel's default source for replies), and two others.
@@ -30,7 +30,7 @@ FAMILIES = [
 @pytest.mark.linux
 @pytest.mark.parametrize("env", [NATIVE, MACOS], ids=["linux", "macos"])
 def test_replies_leave_from_the_dialed_address(env):
-    python(env, __file__, prefix=("unshare", "--net", "--map-root-user"))
+    python(env, __file__, prefix=("unshare", "--net", *AS_ROOT))
 
 
 class FullSocket(socket.socket):

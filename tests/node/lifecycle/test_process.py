@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.rigs.systems import NATIVE, ROOT, python
+from tests.rigs.systems import AS_ROOT, NATIVE, ROOT, python
 from tests.rigs.terminals import identity
 
-AS_PID_1 = ("unshare", "--pid", "--fork", "--kill-child", "--map-root-user")
+AS_PID_1 = ("unshare", "--pid", "--fork", "--kill-child", *AS_ROOT)
 SCRIPT = Path(sys.executable).with_name("plumtree-quic")
 
 # The first third-party import sends the signal, and fails if the process survives it.

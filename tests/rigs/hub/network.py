@@ -1,11 +1,13 @@
 """Network namespaces for a hub and two sites. A site has a route to the hub's address only.
 
-They belong to a new user namespace, so this needs no root. Each lasts as long as a process that
-waits for the end of its stdin, so none outlives the test, even if that is killed.
+Without root, they belong to a new user namespace. Each lasts as long as a process that waits for
+the end of its stdin, so none outlives the test, even if that is killed.
 """
 
 import contextlib
 import subprocess
+
+from tests.rigs.systems import AS_ROOT
 
 HOSTS = {"hub": "10.80.0.1", "east": "10.81.0.2", "west": "10.82.0.2"}
 GATEWAYS = {"east": "10.81.0.1", "west": "10.82.0.1"}
@@ -15,7 +17,7 @@ class Network:
     def __init__(self, stack):
         self._stack = stack
         self._pids = {}
-        self._create("hub", "unshare", "--net", "--map-root-user")
+        self._create("hub", "unshare", "--net", *AS_ROOT)
         self._ip("hub", "link set lo up", f"addr add {HOSTS['hub']}/32 dev lo")
         for site, gateway in GATEWAYS.items():
             self._create(site, *self.command("hub"), "unshare", "--net")
@@ -35,13 +37,8 @@ class Network:
 
     def command(self, name):
         """Return the prefix that runs a command in a namespace, without changing its process ID."""
-        return [
-            "nsenter",
-            f"--target={self._pids[name]}",
-            "--user",
-            "--net",
-            "--preserve-credentials",
-        ]
+        user_options = ["--user", "--preserve-credentials"] if AS_ROOT else []
+        return ["nsenter", f"--target={self._pids[name]}", "--net", *user_options]
 
     def has_route(self, source, target):
         command = [*self.command(source), "ip", "route", "get", HOSTS[target]]
