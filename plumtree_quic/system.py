@@ -338,12 +338,12 @@ SYNCHRONIZE_CLOCK = (
 )
 
 EXTRAS = {
-    "admin": ("aiohttp>=3.14.4", "prometheus_client>=0.21"),
+    "admin": ("aiohttp>=3.14.4", "prometheus_client>=0.23.1"),
     "cli": ("click>=8.3.3", "rich>=13.9"),
-    "sim": ("matplotlib>=3.9",),
+    "sim": ("matplotlib>=3.10.5",),
     "tracing": ("opentelemetry-api>=1.30", "opentelemetry-sdk>=1.30"),
     "turbo": ("qh3==2.1.2",),
-    "typed": ("msgspec>=0.19",),
+    "typed": ("msgspec>=0.20",),
 }
 """The requirements of each extra, copied from pyproject.toml: a source tree has no metadata."""
 
