@@ -23,7 +23,7 @@ from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
 
 if TYPE_CHECKING:
-    from plumtree_quic.node.rpc.handlers import Request
+    from plumtree_quic.node.rpc.jobs import Request
 
 __all__ = ["TypedHandler", "TypedTopic", "decode", "encode", "typed"]
 

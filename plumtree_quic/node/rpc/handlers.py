@@ -8,7 +8,6 @@ its concurrency slot until it returns. "Large" payloads exceed one frame and are
 import asyncio
 import contextlib
 import logging
-import math
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextvars import Context
@@ -41,15 +40,14 @@ from plumtree_quic.messages.direct import CallPayload, Direct, DirectKind, Rejec
 from plumtree_quic.messages.link import Feature
 from plumtree_quic.node.callbacks import check_reply, encode_failure
 from plumtree_quic.node.rpc.builtins import Builtin, Builtins
-from plumtree_quic.node.rpc.caller_queue import CallerQueue
-from plumtree_quic.node.rpc.shedding import ServiceTimes
-from plumtree_quic.observe.callback_health import SATURATED_S, CallbackIssue, CallbackMonitor
-from plumtree_quic.observe.calls import HANDLER_REASONS, CallStats
+from plumtree_quic.node.rpc.jobs import CallerState, Handler, Job, Request
+from plumtree_quic.node.rpc.scheduler import Scheduler
+from plumtree_quic.observe.callback_health import CallbackIssue, CallbackMonitor
+from plumtree_quic.observe.calls import CallStats
 from plumtree_quic.wire.calls import is_builtin_name
 
 if TYPE_CHECKING:
-    from plumtree_quic.api.spans import OpenSpan, SpanFactory
-    from plumtree_quic.driver.direct.piece_receiver import IncomingTransfer
+    from plumtree_quic.api.spans import SpanFactory
     from plumtree_quic.node.rpc.authorization import Authorization
     from plumtree_quic.node.rpc.transport import RpcTransport
 
@@ -62,8 +60,6 @@ MIN_UNSENT_BYTES = 64 << 20
 """The smallest `max_unsent_bytes` of a handler: ten frozen callers with the default settings."""
 OVERDUE_S = 5.0
 """Report a handler that is still running this long after its caller stopped waiting."""
-NOTICE_S = 0.005
-"""Tell the caller that a request is queued after this long. Moving it sooner would gain nothing."""
 
 _CALL = DirectKind.CALL
 _REPLY = DirectKind.REPLY
@@ -72,182 +68,8 @@ HandlerFunction = Callable[["Request"], bytes] | Callable[["Request"], Awaitable
 """A handler function, either a `def` or an `async def`."""
 
 
-class _CallerState:
-    """Tracks whether the caller is still waiting. Also read from handler threads."""
-
-    is_gone: bool = False
-
-
-@attrs.frozen
-class Request:
-    """The argument passed to a handler. In unit tests, create one with `Request(b"coffee")`.
-
-    Attributes:
-        origin: the calling member. Any member may call a handler, unless the policy sets
-            `private_handlers`.
-        handler: the handler name that the caller used.
-        headers: the caller's headers.
-        deadline: the `time.monotonic()` value at which the caller stops waiting. It is later than
-            the caller's own deadline by the request's transit time.
-
-    Example::
-
-        @other.handler("price")
-        async def price(request):
-            return b"4.20" if request.payload == b"coffee" else b"unknown"
-
-
-        assert await price(Request(b"coffee")) == b"4.20"
-        assert await node.request(other.id, b"coffee", handler="price") == b"4.20"
-    """
-
-    payload: bytes
-    origin: NodeId = NodeId("spiffe://example.org/test")  # noqa: RUF009 - it is immutable
-    handler: str = ""
-    headers: Mapping[str, str] = attrs.field(factory=dict, hash=False, repr=False)
-    deadline: float = math.inf
-    # Tracks whether the caller is waiting. Named after the public constructor argument `asker`.
-    _asker: _CallerState = attrs.field(factory=_CallerState, repr=False, eq=False)
-
-    @property
-    def time_left(self) -> float:
-        """Seconds until the deadline, or 0.0 once the caller is known to have stopped waiting.
-
-        A long-running `def` handler should check this and return early.
-        """
-        return 0.0 if self._asker.is_gone else max(0.0, self.deadline - time.monotonic())
-
-
 class _RequestDraft(Draft, Request):
     __slots__ = ()
-
-
-@attrs.define(eq=False)
-class _Handler:
-    """A registered handler function and its requests.
-
-    Attributes:
-        label: the handler and function names, for logs.
-        threads: the thread pool that runs a plain `def`; None for an `async def`.
-        max_unsent_bytes: above this many `unsent_bytes`, each caller gets one slot at most.
-        running: the requests that hold a concurrency slot.
-        waiting: the requests queued for a slot.
-        arriving: large requests whose pieces are still being received.
-        unsent: finished requests whose responses wait for their callers to read.
-        unsent_bytes: the size of those requests and responses.
-        overdue: requests that are still running long after their caller stopped waiting.
-        watchers: the callers that want to know of a free slot, and the `seq` of their WATCH.
-        health: recent successes, errors and stalls.
-        queued_since: the monotonic time at which `waiting` became non-empty.
-    """
-
-    label: str
-    function: Callable[[Request], object]
-    concurrency: int
-    threads: DaemonThreadPool | None
-    health: CallbackMonitor
-    max_unsent_bytes: int
-    running: set["_Job"] = attrs.field(factory=set)
-    waiting: CallerQueue["_Job"] = attrs.field(factory=CallerQueue)
-    arriving: CallerQueue["_Job"] = attrs.field(factory=CallerQueue)
-    unsent: CallerQueue["_Job"] = attrs.field(factory=CallerQueue)
-    unsent_bytes: int = 0
-    overdue: set["_Job"] = attrs.field(factory=set)
-    watchers: dict[NodeId, int] = attrs.field(factory=dict)
-    service_times: ServiceTimes = attrs.field(factory=ServiceTimes)
-    queued_since: float = 0.0
-    stats: CallStats = attrs.field(factory=partial(CallStats.zero, HANDLER_REASONS))
-
-    @property
-    def is_full(self) -> bool:
-        return len(self.running) >= self.concurrency
-
-    def has_slot_for(self, caller: NodeId) -> bool:
-        """Return whether a request can start. Unsent responses count against their caller only."""
-        if not self.unsent.size:
-            return len(self.running) < self.concurrency
-        unsent_count = len(self.unsent.of(caller))
-        if self.unsent_bytes > self.max_unsent_bytes and (
-            unsent_count or any(job.request.origin == caller for job in self.running)
-        ):
-            return False
-        return len(self.running) + unsent_count < self.concurrency
-
-    def health_issue(self, now: float) -> CallbackIssue | None:
-        """Return the handler's current health issue, or None."""
-        issue = self.health.check(now, is_overdue=bool(self.overdue))
-        # Requests that wait only for their callers to read do not show a lack of slots.
-        queued_count = self.waiting.size if self.is_full or not self.unsent.size else 0
-        if queued_count and now - self.queued_since > SATURATED_S:
-            issue = issue or CallbackIssue(self.health.label)
-            issue = attrs.evolve(issue, concurrency=self.concurrency, queued_requests=queued_count)
-        return issue
-
-    def on_blocked(self, elapsed_s: float) -> None:
-        """Report a step of the function that blocked the event loop."""
-        self.health.record_blocked(elapsed_s, time.monotonic())
-        logger.warning(
-            "handler %s blocked the event loop, and the whole node, for %.1f s: make it a plain "
-            "`def`, which runs in a thread",
-            self.label,
-            elapsed_s,
-            extra={"event": "handler.blocking"},
-        )
-
-
-@attrs.define(eq=False)
-class _Job:
-    """One request, from its arrival until its response is sent.
-
-    Attributes:
-        deadline: when the caller stops waiting, in event loop time.
-        waited_s: how long it was queued before it started.
-        rtt_s: the round-trip time to the caller, once the request has been queued for NOTICE_S.
-        future: the running handler, and later the task that sends its response. None if queued.
-        call: identifies this call of the handler function, once it has started.
-        transfer: receives a large request, and reserves its memory until the handler starts.
-        queue: the handler's `waiting` or `arriving`, while the request is in one of them.
-        queue_timer: tells the caller that the request is in that queue, and later sheds it.
-        overdue_timer: reports a handler that keeps running after the request was abandoned.
-        span: lasts until the request is answered, rejected or abandoned. None if it is not traced.
-        has_failed: whether the handler's `stats` count it as failed.
-    """
-
-    handler: _Handler
-    seq: int
-    request: Request
-    caller_state: _CallerState
-    deadline: float
-    timeout_s: float
-    arrived_at: float
-    waited_s: float = 0.0
-    rtt_s: float = 0.0
-    future: asyncio.Future[CallOutcome] | asyncio.Task[None] | None = None
-    call: UserCall | None = None
-    transfer: "IncomingTransfer | None" = None
-    queue: CallerQueue["_Job"] | None = None
-    queue_timer: asyncio.TimerHandle | None = None
-    overdue_timer: asyncio.TimerHandle | None = None
-    span: "OpenSpan | None" = None
-    has_failed: bool = False
-
-    def count_failure(self, reason: str) -> None:
-        """Count only the first reason: a handler can still raise after its caller has timed out."""
-        if not self.has_failed:
-            self.has_failed = True
-            self.handler.stats.failed[reason] += 1
-            if self.future is None:  # it never runs, so there will be no outcome to measure
-                self.handler.stats.latency.observe(time.monotonic() - self.arrived_at)
-
-    def move_to(self, queue: CallerQueue["_Job"] | None) -> None:
-        """Leave the current queue, if any, and join `queue`."""
-        if self.queue is not None:
-            self.queue.remove(self.request.origin, self)
-        if self.queue_timer is not None:
-            self.queue_timer.cancel()
-        if queue is not None:
-            queue.add(self.request.origin, self)
-        self.queue = queue
 
 
 @attrs.define
@@ -270,7 +92,6 @@ class Handlers:
 
     Attributes:
         context: each call runs in a copy of this `contextvars` context.
-        is_paused: whether requests are queued instead of started. See `pause`.
     """
 
     _max_bytes: int
@@ -280,19 +101,31 @@ class Handlers:
     _failures: Failures
     _spans: "SpanFactory | None" = None
     context: Context = attrs.field(factory=Context)
-    is_paused: bool = False
-    _is_leaving: bool = False
     _is_closed: bool = False
-    _handlers: dict[str, _Handler] = attrs.field(factory=dict)
+    _handlers: dict[str, Handler] = attrs.field(factory=dict)
     # Requests whose callers are still waiting, keyed by (caller, sequence number).
-    _jobs: dict[tuple[NodeId, int], _Job] = attrs.field(factory=dict)
+    _jobs: dict[tuple[NodeId, int], Job] = attrs.field(factory=dict)
     _counters: _Counters = attrs.field(factory=_Counters)
-    _timer: ExpiryTimer[tuple[NodeId, int], _Job] = attrs.field(init=False)
+    _timer: ExpiryTimer[tuple[NodeId, int], Job] = attrs.field(init=False)
     _builtins: Builtins = attrs.field(init=False)
+    scheduler: Scheduler = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self._timer = ExpiryTimer(self._jobs, lambda job: job.deadline, self._expire)
         self._builtins = Builtins(self._transport)
+        self.scheduler = Scheduler(
+            transport=self._transport,
+            authorization=self._authorization,
+            handlers=self._handlers,
+            jobs=self._jobs,
+            start=self._start,
+            reject=self._reject,
+        )
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether requests are queued instead of started. See `pause`."""
+        return self.scheduler.is_paused
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -315,7 +148,7 @@ class Handlers:
         health = CallbackMonitor(f"handler {label}")
         # One caller alone cannot exceed this, even with requests and replies of the maximum size.
         unsent_limit = max(MIN_UNSENT_BYTES, 2 * concurrency * self._max_bytes)
-        self._handlers[name] = _Handler(label, function, concurrency, threads, health, unsent_limit)
+        self._handlers[name] = Handler(label, function, concurrency, threads, health, unsent_limit)
 
     def add_builtins(self, builtins: Mapping[str, Builtin]) -> None:
         """Register built-in handlers, all or none. Raises ConfigError if the names do not fit."""
@@ -332,25 +165,25 @@ class Handlers:
                 f"groups are limited to {wire.MAX_HANDLER_LIST_BYTES} bytes in total, and "
                 f"{len(names)} names use {len(' '.join(names))}; use shorter names, or {advice}"
             )
-        if not (self._is_leaving or (self.is_paused and attracts_work)):
+        if not (self.scheduler.is_leaving or (self.scheduler.is_paused and attracts_work)):
             self._advertise((*self._advertised_names(), *new))
 
     def _advertised_names(self) -> tuple[str, ...]:
         builtins = self._builtins.by_name
-        if self.is_paused:
+        if self.scheduler.is_paused:
             return tuple(name for name, builtin in builtins.items() if not builtin.attracts_work)
-        return tuple(builtins) if self._is_leaving else (*self._handlers, *builtins)
+        return tuple(builtins) if self.scheduler.is_leaving else (*self._handlers, *builtins)
 
     def pause(self) -> None:
         """Hide the handlers and groups from other members, and queue direct requests."""
-        self.is_paused = True
+        self.scheduler.is_paused = True
         self._advertise(self._advertised_names())
 
     def resume(self) -> None:
         """Undo `pause`."""
-        self.is_paused = False
+        self.scheduler.is_paused = False
         for handler in self._handlers.values():
-            self._start_waiting(handler)
+            self.scheduler.start_waiting(handler)
         self._advertise(self._advertised_names())
 
     def stats(self) -> dict[str, int]:
@@ -389,13 +222,13 @@ class Handlers:
             self._builtins.on_call(peer, message.seq, call, announced_size)
         elif (reason := self._authorization.reject_reason(peer, call.name)) is not None:
             self._send_rejection(peer, message.seq, reason)
-        elif self._is_leaving and not self._is_nested_call(peer):
+        elif self.scheduler.is_leaving and not self._is_nested_call(peer):
             self._send_rejection(peer, message.seq, RejectReason.LEAVING)
         elif handler is None:
             self._send_rejection(peer, message.seq, RejectReason.NO_HANDLER)
         elif (announced_size or len(call.payload)) > self._max_bytes:
             self._send_rejection(peer, message.seq, RejectReason.TOO_LARGE)
-        elif not (announced_size or self.is_paused) and handler.has_slot_for(peer):
+        elif not (announced_size or self.scheduler.is_paused) and handler.has_slot_for(peer):
             self._start(self._accept(handler, peer, message.seq, call))
         elif not self._make_room(handler, peer):
             handler.stats.failed["unanswered"] += 1
@@ -404,7 +237,7 @@ class Handlers:
         elif announced_size:
             self._receive_pieces(self._accept(handler, peer, message.seq, call), announced_size)
         else:
-            self._start_or_queue(self._accept(handler, peer, message.seq, call))
+            self.scheduler.start_or_queue(self._accept(handler, peer, message.seq, call))
 
     def on_cancel(self, peer: NodeId, message: Direct) -> None:
         """Abandon a call whose caller canceled it or refused the reply."""
@@ -434,9 +267,9 @@ class Handlers:
         self._counters.requests_refused += 1
         self._transport.try_send(peer, Direct(DirectKind.REFUSAL, seq, wire.pack_refusal(reason)))
 
-    def _accept(self, handler: _Handler, peer: NodeId, seq: int, call: CallPayload) -> _Job:
+    def _accept(self, handler: Handler, peer: NodeId, seq: int, call: CallPayload) -> Job:
         now = time.monotonic()
-        caller_state = _CallerState()
+        caller_state = CallerState()
         request: Any = _RequestDraft()
         request.payload = call.payload
         request.origin = peer
@@ -446,14 +279,14 @@ class Handlers:
         request._asker = caller_state
         request.__class__ = Request
         deadline = self._transport.loop.time() + call.timeout_s
-        job = _Job(handler, seq, request, caller_state, deadline, call.timeout_s, now)
+        job = Job(handler, seq, request, caller_state, deadline, call.timeout_s, now)
         self._jobs[peer, seq] = job
         self._timer.add(deadline)
         if call.trace and self._spans is not None:
             job.span = self._spans.serve(call.trace, call.name, peer)
         return job
 
-    def _make_room(self, handler: _Handler, caller: NodeId) -> bool:
+    def _make_room(self, handler: Handler, caller: NodeId) -> bool:
         """Return whether a request can be queued. A caller that has more loses its newest."""
         if handler.waiting.size + handler.arriving.size < MAX_WAITING:
             return True
@@ -463,22 +296,14 @@ class Handlers:
         self._reject(longest[-1], RejectReason.BUSY)
         return True
 
-    def _start_or_queue(self, job: _Job) -> None:
-        if self._can_start(job.handler, job.request.origin):
-            self._start_delayed(job)
-        else:
-            if not job.handler.waiting.size:
-                job.handler.queued_since = time.monotonic()
-            self._enqueue(job, job.handler.waiting)
-
-    def _receive_pieces(self, job: _Job, size: int) -> None:
+    def _receive_pieces(self, job: Job, size: int) -> None:
         caller = job.request.origin
         job.transfer = transfer = self._transport.receive_large(caller, False, job.seq, size)
         assert transfer is not None  # `on_call` has already ruled out a duplicate.
-        self._enqueue(job, job.handler.arriving)
+        self.scheduler.enqueue(job, job.handler.arriving)
         transfer.payload.add_done_callback(lambda payload: self._on_payload(job, payload))
 
-    def _on_payload(self, job: _Job, future: asyncio.Future[bytes | None]) -> None:
+    def _on_payload(self, job: Job, future: asyncio.Future[bytes | None]) -> None:
         payload = future.result()
         if job.caller_state.is_gone:
             return
@@ -487,14 +312,14 @@ class Handlers:
             self._reject(job, RejectReason.BUSY)
             return
         job.request = attrs.evolve(job.request, payload=payload)
-        self._start_or_queue(job)
+        self.scheduler.start_or_queue(job)
 
-    def _release_memory(self, job: _Job) -> None:
+    def _release_memory(self, job: Job) -> None:
         if job.transfer is not None:
             self._transport.release(job.transfer)
             job.transfer = None
 
-    def _start(self, job: _Job) -> None:
+    def _start(self, job: Job) -> None:
         if job.transfer is not None:
             self._release_memory(job)
         handler = job.handler
@@ -519,13 +344,13 @@ class Handlers:
         job.call = context[current_call]
 
     def _start_task(
-        self, job: _Job, context: Context, function: Callable[[Request], Any]
+        self, job: Job, context: Context, function: Callable[[Request], Any]
     ) -> asyncio.Task[None]:
         job.future = task = self._transport.loop.create_task(self._run(job, context, function))
         task.add_done_callback(self._on_canceled_before_start)
         return task
 
-    async def _run(self, job: _Job, context: Context, function: Callable[[Request], Any]) -> None:
+    async def _run(self, job: Job, context: Context, function: Callable[[Request], Any]) -> None:
         """Call an async handler and respond. A done callback would respond one iteration later."""
         if not isinstance(job.future, asyncio.Task):
             await asyncio.sleep(0)  # An eager task factory runs this before `_start_task` returns.
@@ -544,7 +369,7 @@ class Handlers:
         self._on_outcome(job, None, asyncio.CancelledError())
 
     def _on_thread_done(
-        self, job: _Job, context: Context, future: asyncio.Future[CallOutcome]
+        self, job: Job, context: Context, future: asyncio.Future[CallOutcome]
     ) -> None:
         result, error = (None, asyncio.CancelledError()) if future.cancelled() else future.result()
         if is_awaitable(result) and not job.caller_state.is_gone:
@@ -554,7 +379,7 @@ class Handlers:
         else:
             self._on_outcome(job, result, error)
 
-    def _reject(self, job: _Job, reason: RejectReason) -> None:
+    def _reject(self, job: Job, reason: RejectReason) -> None:
         del self._jobs[job.request.origin, job.seq]
         is_failure = reason is not RejectReason.RECALLED
         if is_failure:
@@ -568,7 +393,7 @@ class Handlers:
         elif job.span is not None:
             job.span.end()
 
-    def _on_outcome(self, job: _Job, result: object, error: BaseException | None) -> None:
+    def _on_outcome(self, job: Job, result: object, error: BaseException | None) -> None:
         if type(result) is not bytes:
             discard(result)
         latency_s = time.monotonic() - job.arrived_at
@@ -610,7 +435,7 @@ class Handlers:
             job.future.add_done_callback(lambda _: self._release_unsent(job, unsent_bytes))
         self._release_slot(job)
 
-    async def _respond_later(self, job: _Job, response: Direct, *, is_large: bool) -> None:
+    async def _respond_later(self, job: Job, response: Direct, *, is_large: bool) -> None:
         caller = job.request.origin
         with contextlib.suppress(PlumtreeError):
             await self._transport.wait_writable(caller)
@@ -620,7 +445,7 @@ class Handlers:
                 self._transport.try_send(caller, response)
             self._finish_answered(job)
 
-    def _needs_pieces(self, job: _Job, size: int) -> bool:
+    def _needs_pieces(self, job: Job, size: int) -> bool:
         """Return whether to send a large reply in pieces. Raises if the caller lacks support."""
         caller = job.request.origin
         if not self._transport.has_feature(caller, Feature.PIECES):
@@ -630,13 +455,13 @@ class Handlers:
             )
         return caller != self._transport.local_id
 
-    def _finish_answered(self, job: _Job) -> None:
+    def _finish_answered(self, job: Job) -> None:
         del self._jobs[job.request.origin, job.seq]
         self._counters.requests_answered += 1
         if job.span is not None:
             job.span.end()
 
-    def _record_error(self, job: _Job, error: BaseException) -> None:
+    def _record_error(self, job: Job, error: BaseException) -> None:
         if job.span is not None:
             job.span.fail(error)
         if isinstance(error, RejectedPayload):
@@ -654,116 +479,28 @@ class Handlers:
                 "handler %s failed; continuing", job.handler.label, exc_info=error, extra=extra
             )
 
-    def _release_slot(self, job: _Job) -> None:
+    def _release_slot(self, job: Job) -> None:
         if job.overdue_timer is not None:
             job.overdue_timer.cancel()
             job.handler.overdue.discard(job)
         job.handler.running.remove(job)
         if job.handler.waiting.size or job.handler.watchers:
-            self._start_waiting(job.handler)
+            self.scheduler.start_waiting(job.handler)
 
-    def _release_unsent(self, job: _Job, size: int) -> None:
+    def _release_unsent(self, job: Job, size: int) -> None:
         job.handler.unsent.remove(job.request.origin, job)
         job.handler.unsent_bytes -= size
-        self._start_waiting(job.handler)
-
-    # --- queued requests (see shedding.py and rerouting.py) ---------------------------------------
-
-    def _can_start(self, handler: _Handler, caller: NodeId) -> bool:
-        return not self.is_paused and handler.has_slot_for(caller)
-
-    def _enqueue(self, job: _Job, queue: CallerQueue[_Job]) -> None:
-        job.move_to(queue)
-        job.queue_timer = self._transport.loop.call_later(NOTICE_S, self._notify_queued, job)
-
-    def _notify_queued(self, job: _Job) -> None:
-        caller = job.request.origin
-        if not self._can_start(job.handler, caller):
-            job.rtt_s = self._transport.rtt_s(caller)
-            if self._transport.has_feature(caller, Feature.REROUTING):
-                notice = Direct(DirectKind.QUEUED, job.seq, b"")
-                self._transport.try_send(caller, notice)
-        if job.queue is job.handler.waiting:
-            self._shed_when_due(job)
-
-    def _shed_when_due(self, job: _Job, now: float = 0.0) -> None:
-        """`now` is the time for which this call was scheduled, since a timer can fire early."""
-        loop = self._transport.loop
-        estimate = job.handler.service_times.estimate()
-        due_at = job.deadline - estimate.shed_below_s(job.timeout_s, job.rtt_s)
-        if due_at > max(now, loop.time()):
-            job.queue_timer = loop.call_at(due_at, self._shed_when_due, job, due_at)
-        else:
-            self._shed(job)
-
-    def _shed(self, job: _Job) -> None:
-        caller = job.request.origin
-        extra = {"event": "handler.late", "peer": caller}
-        logger.info("handler %s is overloaded; shedding a request", job.handler.label, extra=extra)
-        knows_shed = self._transport.has_feature(caller, Feature.REROUTING)
-        self._reject(job, RejectReason.SHED if knows_shed else RejectReason.BUSY)
-
-    def _start_waiting(self, handler: _Handler) -> None:
-        while handler.waiting.size and not handler.is_full and self._take_next(handler):
-            pass
-        if handler.watchers and not handler.is_full:
-            self._report_free_slots(handler)
-
-    def _take_next(self, handler: _Handler) -> bool:
-        """Start or shed one queued request. Return False if none may start."""
-        now = self._transport.loop.time()
-        estimate = handler.service_times.estimate()
-        chosen = None
-        for job in handler.waiting.in_turn(handler.has_slot_for):
-            if job.deadline - now >= estimate.at_risk_below_s(job.timeout_s, job.rtt_s):
-                chosen = job
-                break
-            chosen = chosen or job
-        if chosen is None:
-            return False
-        if chosen.deadline - now < estimate.shed_below_s(chosen.timeout_s, chosen.rtt_s):
-            self._shed(chosen)
-        else:
-            handler.waiting.end_turn(chosen.request.origin)
-            self._start_delayed(chosen)
-        return True
-
-    def _start_delayed(self, job: _Job) -> None:
-        job.move_to(None)
-        job.waited_s = time.monotonic() - job.arrived_at
-        self._start(job)
-
-    def on_recall(self, peer: NodeId, message: Direct) -> None:
-        """Reject a request that its caller wants to move, unless it has started."""
-        job = self._jobs.get((peer, message.seq))
-        if job is not None and job.queue is not None:
-            self._reject(job, RejectReason.RECALLED)
-
-    def on_watch(self, peer: NodeId, message: Direct) -> None:
-        """Handle a WATCH. It is never rejected: to its sender, silence means no free slot."""
-        name = wire.read_call(message.payload).name
-        handler = self._handlers.get(name)
-        if handler is not None and self._authorization.may_answer(peer, name):
-            handler.watchers[peer] = message.seq
-            if self._can_start(handler, peer):
-                self._report_free_slots(handler)
-
-    def _report_free_slots(self, handler: _Handler) -> None:
-        free_slots = bytes((min(handler.concurrency - len(handler.running), 255),))
-        for caller in list(handler.watchers):
-            if self._can_start(handler, caller) and not self._is_leaving:
-                reply = Direct(_REPLY, handler.watchers.pop(caller), free_slots)
-                self._transport.try_send(caller, reply, unless_full=True)
+        self.scheduler.start_waiting(job.handler)
 
     # --- abandoned requests -----------------------------------------------------------------------
 
-    def _expire(self, job: _Job) -> None:
+    def _expire(self, job: Job) -> None:
         if job.queue is not job.handler.arriving:
             extra = {"event": "handler.late", "peer": job.request.origin}
             logger.info("handler %s exceeded the caller's deadline", job.handler.label, extra=extra)
         self._abandon(job)
 
-    def _abandon(self, job: _Job, *, cancel: bool = True) -> None:
+    def _abandon(self, job: Job, *, cancel: bool = True) -> None:
         """Drop a request whose caller stopped waiting, and cancel its handler if possible."""
         del self._jobs[job.request.origin, job.seq]
         self._counters.requests_abandoned += 1
@@ -779,7 +516,7 @@ class Handlers:
         if cancel and isinstance(job.future, asyncio.Task):
             job.future.cancel()
 
-    def _report_overdue(self, job: _Job) -> None:
+    def _report_overdue(self, job: Job) -> None:
         handler = job.handler
         handler.overdue.add(job)
         self._counters.handlers_overdue += 1
@@ -796,8 +533,8 @@ class Handlers:
 
     def withdraw(self) -> None:
         """Reject new requests, and stop advertising the handlers."""
-        self._is_leaving = True
-        if self.is_paused:
+        self.scheduler.is_leaving = True
+        if self.scheduler.is_paused:
             self._reject_queued()  # they would otherwise start after the node has drained
         if self._handlers:
             self._advertise(self._advertised_names())
@@ -812,7 +549,7 @@ class Handlers:
 
     def reject_waiting(self) -> None:
         """Reject all queued and future requests, so that their callers can fail over."""
-        self._is_leaving = True
+        self.scheduler.is_leaving = True
         self._is_closed = True
         self._reject_queued()
 

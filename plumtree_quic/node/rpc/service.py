@@ -70,8 +70,8 @@ class RpcService:
             **dict.fromkeys((DirectKind.GOAWAY, DirectKind.GOAWAY_ACK), self.goaway.receive),
             **dict.fromkeys((DirectKind.MESSAGE, DirectKind.REQUEST), self.direct.receive),
             DirectKind.QUEUED: self.router.rerouter.on_queued,
-            DirectKind.WATCH: self.handlers.on_watch,
-            DirectKind.RECALL: self.handlers.on_recall,
+            DirectKind.WATCH: self.handlers.scheduler.on_watch,
+            DirectKind.RECALL: self.handlers.scheduler.on_recall,
         }
 
     def start(self, loop: asyncio.AbstractEventLoop, channel: DirectChannel, seed: int) -> None:
