@@ -14,6 +14,7 @@ from plumtree_quic.node.pubsub.subscription import AnySubscription
 from plumtree_quic.node.reload import Reloader
 from plumtree_quic.observe.access import AccessProblem, RecurringProblems
 from plumtree_quic.observe.windows import WINDOW_S
+from plumtree_quic.security import key_wrap
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.store.contract import StoredBundle
 
@@ -41,7 +42,7 @@ class AccessMonitor:
     _member_digests: frozenset[bytes] = frozenset()
 
     def on_rejected(self, kind: str, topic: str, origin: NodeId) -> None:
-        """Record that a publisher's bundle was rejected, or could not be decrypted."""
+        """Record that a publisher's bundle or a reader's request for a key has failed."""
         self._publishers.add(self._problem(kind, topic, origin), time.monotonic())
 
     def on_sealed(self, stored: StoredBundle) -> None:
@@ -55,7 +56,8 @@ class AccessMonitor:
                 if stored.history or self._key_client.is_waiting(bundle):
                     continue
                 is_listed = self._driver.policy.is_private_topic(topic)
-                self.on_rejected("key" if is_listed else "unlisted", topic, stored.origin)
+                kind = _missing_key_kind() if is_listed else "unlisted"
+                self.on_rejected(kind, topic, stored.origin)
             elif topic not in self._recent_topics:
                 self._recent_topics[topic] = None
                 if len(self._recent_topics) > MAX_RECENT_TOPICS:
@@ -108,7 +110,7 @@ class AccessMonitor:
             *(self._problem("wildcard", each) for each in sorted(lost) if not self._may_read(each)),
             *self._publishers.poll(now, self._has_policy_changed),
             *(
-                self._problem("key", topic, origin)
+                self._problem(_missing_key_kind(), topic, origin)
                 for origin, topic in sorted(failing)
                 if self._may_read(topic)
             ),
@@ -130,6 +132,10 @@ class AccessMonitor:
         current = self._problem(problem.kind, problem.topic, problem.origin)
         is_comparable = bool(current.other_digests and problem.other_digests)
         return current.own_digest != problem.own_digest or (is_comparable and current != problem)
+
+
+def _missing_key_kind() -> str:
+    return "key" if key_wrap.is_supported() else "direct key"
 
 
 def _is_literal(topic: str) -> bool:

@@ -37,6 +37,7 @@ from plumtree_quic.proto.effects import Effect, FellBehind, MemberFailed, Member
 from plumtree_quic.security.cert_cache import SignatureVerdict
 from plumtree_quic.security.credentials import QuicConfig
 from plumtree_quic.security.crl import format_name
+from plumtree_quic.security.key_wrap import NO_ML_KEM
 from plumtree_quic.store.contract import MessageStore
 
 logger = logging.getLogger("plumtree_quic")
@@ -119,6 +120,8 @@ class NodeStatus:
         if kind in ("publish.refused", "plaintext.refused") and fields["origin"]:
             origin = NodeId(str(fields["origin"]))
             self.access.on_rejected(kind.removesuffix(".refused"), str(fields["topic"]), origin)
+        if kind == "key.refused" and fields["reason"] == NO_ML_KEM:
+            self.access.on_rejected("grant", str(fields["topic"]), NodeId(str(fields["peer"])))
 
     def sample(self) -> None:
         """Sample the counters that `health` and `readiness` track. Call once a second."""

@@ -29,6 +29,11 @@ _REASONS = {
     "in this node's policy",
     "key": "this node keeps failing to get the key of {topic} from {origin}: allow `read` in the "
     "publisher's policy, and keep the publisher or another reader reachable",
+    "direct key": "this node keeps failing to get the key of {topic} from {origin}, and cannot ask "
+    "through relays without ML-KEM: install a cryptography build with OpenSSL 3.5 or later, or "
+    "make the publisher directly reachable, and allow `read` in its policy",
+    "grant": "this node cannot send the key of {topic} to {origin} through relays without ML-KEM: "
+    "install a cryptography build with OpenSSL 3.5 or later, or let the two connect directly",
 }
 
 
@@ -38,7 +43,7 @@ class AccessProblem:
 
     Attributes:
         kind: a key of `_REASONS`.
-        origin: the publisher, or None for a problem with this node's own subscribers.
+        origin: the publisher, the reader for "grant", or None for this node's own subscribers.
         other_digests: the publisher's digest, or else those of the other live members.
     """
 
@@ -113,7 +118,7 @@ def describe_problems(
             if others := len({(each.topic, each.origin) for each in found}) - 1:
                 topic += f" (and {others} more)"
             reason = template.format(rejects=rejects, topic=topic, origin=first.origin)
-            yield f"{reason}; {_compare_digests(first)}"
+            yield reason if kind == "grant" else f"{reason}; {_compare_digests(first)}"
 
 
 def _compare_digests(problem: AccessProblem) -> str:

@@ -1,10 +1,12 @@
 """Encrypts a grant for one requester, so that relays can carry it. This is HPKE (RFC 9180).
 
 HPKE's base mode does not authenticate the sender, and need not: a requester accepts a grant only if
-it derives the key ID that the publisher signed.
+it derives the key ID that the publisher signed. There is no classical fallback: without ML-KEM, a
+node exchanges keys only over its own links.
 """
 
 from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.backends import default_backend
 from cryptography.hazmat.primitives import hpke
 from cryptography.hazmat.primitives.asymmetric import mlkem, x25519
 
@@ -12,11 +14,16 @@ from plumtree_quic.errors import WireError
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.messages.keys import SignedKeyRequest
 
-_SUITE = hpke.Suite(hpke.KEM.MLKEM768_X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
+NO_ML_KEM = "this build of cryptography lacks ML-KEM, which relayed keys need"
 _LABEL = b"plumtree-quic/1 relayed grant"
 _X25519_BYTES = 32
 
 PrivateKey = hpke.MLKEM768X25519PrivateKey
+
+
+def is_supported() -> bool:
+    """Whether the other functions work. `cryptography` needs OpenSSL 3.5 or later for ML-KEM."""
+    return bool(default_backend().mlkem_supported())
 
 
 def generate_key_pair() -> tuple[PrivateKey, bytes]:
@@ -36,7 +43,7 @@ def wrap(plaintext: bytes, request: SignedKeyRequest, holder: MemberKey) -> byte
             mlkem.MLKEM768PublicKey.from_public_bytes(request.public_key[:-_X25519_BYTES]),
             x25519.X25519PublicKey.from_public_bytes(request.public_key[-_X25519_BYTES:]),
         )
-        return _SUITE.encrypt(plaintext, public_key, _info(request, holder))
+        return _suite().encrypt(plaintext, public_key, _info(request, holder))
     except ValueError:
         raise WireError("invalid public key in a key request")
 
@@ -46,9 +53,13 @@ def unwrap(
 ) -> bytes:
     """Reverse `wrap`. Raises WireError."""
     try:
-        return _SUITE.decrypt(ciphertext, private_key, _info(request, holder))
+        return _suite().decrypt(ciphertext, private_key, _info(request, holder))
     except (InvalidTag, ValueError):
         raise WireError("a relayed grant failed authentication")
+
+
+def _suite() -> hpke.Suite:
+    return hpke.Suite(hpke.KEM.MLKEM768_X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
 
 
 def _info(request: SignedKeyRequest, holder: MemberKey) -> bytes:

@@ -75,6 +75,8 @@ class KeyRelay:
 
     def ask(self, ref: KeyRef, target: NodeId | None, now: float) -> None:
         """Request a key through relays, from `target` or else from any holder."""
+        if not key_wrap.is_supported():
+            return  # Health reports this, unless the key arrives over a link.
         local_id = self._keys.node_id
         private_key, public_key = key_wrap.generate_key_pair()
         request = build_key_request(
@@ -101,7 +103,9 @@ class KeyRelay:
         if not (policy.may_join(requester) and self._admit(request, peer, requester, now)):
             return
         key = self._keyring.get((request.origin, request.topic_key_id))
-        if key is not None and self._server.authorize(requester, key, is_trusted=True):
+        if key is not None and self._server.authorize(
+            requester, key, is_trusted=True, is_relayed=True
+        ):
             token = os.urandom(TOKEN_BYTES)
             try:
                 ciphertext = key_wrap.wrap(token + key.grant, request, self._keys.key)

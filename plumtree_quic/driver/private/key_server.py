@@ -8,6 +8,7 @@ from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.keys import KeyRef, KeyReply, KeyRequest
 from plumtree_quic.messages.link import Lane
+from plumtree_quic.security import key_wrap
 from plumtree_quic.security.keyring import Keyring, TopicKey
 from plumtree_quic.security.release import release_refusal
 
@@ -49,11 +50,15 @@ class KeyServer:
         """Forget a disconnected peer's requests."""
         self._deferred.pop(peer, None)
 
-    def authorize(self, member: NodeId, key: TopicKey, *, is_trusted: bool) -> bool:
+    def authorize(
+        self, member: NodeId, key: TopicKey, *, is_trusted: bool, is_relayed: bool = False
+    ) -> bool:
         """Return whether `member` may have a key, and report it if not."""
         policy = self._admission.policy
         topics = key.distinct_topics(policy)
         reason = release_refusal(member, key.audience, topics, policy, is_trusted=is_trusted)
+        if not reason and is_relayed and not key_wrap.is_supported():
+            reason = key_wrap.NO_ML_KEM
         if reason:
             self._driver.counters.topic_keys_refused += 1
             denied = (topic for topic in topics if not policy.may_read(member, topic))
