@@ -40,12 +40,12 @@ from plumtree_quic.security.identity import (
     Step,
     check_chain,
     check_key,
-    is_issued_by,
+    choose_chain,
     parse_identity,
     public_key_of,
 )
 from plumtree_quic.security.policy import spki_sha256_of
-from plumtree_quic.security.renewed_cas import best_path_first, first_to_expire
+from plumtree_quic.security.renewed_cas import first_to_expire
 from plumtree_quic.security.revocation import Revocation
 
 # Options that `certs` and `certs revoke` share.
@@ -249,8 +249,11 @@ def _validate(
             _print_field("CA", _sanitize(warning))
     now = datetime.datetime.now(datetime.UTC)
     verified_chain: list[x509.Certificate] = []
-    # If the file includes a self-signed root certificate, ignore it, as a node does.
-    chain = [cert for cert in chain if not is_issued_by(cert, cert)]
+    try:
+        chain = intermediates_to_send(chain, str(path))
+    except CredentialsError as error:
+        _print_field("check", f"REJECTED when the node loads it: {error}")
+        return False
     try:
         check_key(public_key_of(leaf))
         try:
@@ -263,18 +266,14 @@ def _validate(
         reason = explain(failure, leaf, chain, anchors, cert_name=str(path), ca_name=str(ca_path))
         _print_rejection(failure.step, failure.alert, reason)
         return False
-    try:
-        problem = chain_size_problem(leaf, intermediates_to_send(chain, str(path)))
-    except CredentialsError as error:
-        problem = str(error)
-    if problem:
+    if problem := chain_size_problem(leaf, chain):
         _print_field("check", f"REJECTED when the node loads it: {problem}")
         return False
     if crl_path is None:
         return True
     revocation = Revocation.load(read_crls(crl_path), anchors, intermediates=verified_chain[1:])
-    chain = best_path_first(leaf, chain, anchors, revocation, now)
-    result = revocation.check(check_chain(leaf, chain, anchors, now), now)
+    choice = choose_chain(leaf, chain, anchors, now, revocation.severity_at(now))
+    result = revocation.check(choice.decisive, now)
     for problem in dict.fromkeys(filter(None, (*revocation.problems, result.reason))):
         _print_field("CRL", _sanitize(problem))
     if result.is_rejected:

@@ -60,6 +60,7 @@ from plumtree_quic.node.instance import bind_first_free, is_address_in_use
 from plumtree_quic.node.state_dir import read_epoch
 from plumtree_quic.node.state_dir_permissions import writable_by_others
 from plumtree_quic.security.audit import AuditLog
+from plumtree_quic.security.ca_versions import last_version
 from plumtree_quic.security.cert_fields import attributes_of, parse_issuer
 from plumtree_quic.security.credentials import Credentials, ExposedKey, OversizedChain, QuicConfig
 from plumtree_quic.security.identity import OWN_IDENTITY
@@ -173,14 +174,15 @@ def _check_credentials(settings: Settings) -> Generator[Finding, None, Credentia
     for anchor in credentials.anchors:
         name = escape(anchor.subject.rfc4514_string(), ascii_only=True)
         if anchor.not_valid_after_utc <= now:
-            # This cannot be the CA that issued our certificate, or loading would have failed.
+            # Our certificate does not depend on it, or loading would have failed.
             message = f"{settings.node.ca} contains {name}, which has expired and is ignored"
             yield Finding("CA", Severity.WARNING, message, "remove it from the file")
             continue
+        last = last_version(anchor, credentials.anchors)
         yield _check_expiry(
             "CA",
-            f"{settings.node.ca} contains {name}",
-            anchor.not_valid_after_utc - now,
+            f"{settings.node.ca} contains {name}{'' if last == anchor else ' and its renewal'}",
+            last.not_valid_after_utc - now,
             "add the new CA to that file on every node, issue new certificates, then remove the "
             "old CA",
         )
@@ -245,7 +247,11 @@ def _check_policy(file: str, config: PlumtreeConfig, credentials: Credentials) -
     if policy.private_topics and (error := private_topics_error(None, signs=config.sign == "all")):
         message = f"{file} lists private_topics, but {error}"
         yield Finding("policy", Severity.FAILURE, message, "remove the sign setting")
-    if policy.denies(credentials.path, credentials.node_id):
+    now = datetime.datetime.now(datetime.UTC)
+    node_id = credentials.node_id
+    crl_severity = credentials.revocation.severity_at(now)
+    path = credentials.path_at(now, lambda path: policy.denies(path, node_id) or crl_severity(path))
+    if policy.denies(path, node_id):
         message = f"{file} denies our own certificate"
         yield Finding("policy", Severity.FAILURE, message, "issue a new certificate")
     ca_names = [attributes_of(ca.subject) for ca in (*credentials.anchors, *credentials.path[1:])]

@@ -218,11 +218,11 @@ class Reloader:
         yield from self._check_own_revocation(driver)
 
     def _check_crls(self, driver: Driver) -> Iterator[SecurityEvent]:
-        """Revalidate all peers when a CRL expires or is renewed. Report each problem once."""
+        """Revalidate peers when a CA or CRL expires, or a CRL is renewed. Report problems once."""
         revocation = self._quic.credentials.revocation
         stale = revocation.stale_warnings(datetime.datetime.now(datetime.UTC))
         unknown_reasons = driver.trust.unknown_status_reasons()
-        if stale != self._stale_crls:
+        if stale != self._stale_crls or driver.trust.has_ca_expired():
             self._stale_crls = stale
             driver.revalidate()
             yield from self._check_own_revocation(driver)

@@ -29,6 +29,7 @@ from plumtree_quic.config.arguments import (
 from plumtree_quic.config.textfiles import PIPE_TIMEOUT_S, read_bytes
 from plumtree_quic.errors import ConfigError, CredentialsError, Diagnostic, quote
 from plumtree_quic.ids import MAX_INSTANCE_BYTES, MAX_ZONE_BYTES, NodeId
+from plumtree_quic.security.ca_versions import Certificates, Severity
 from plumtree_quic.security.crl import MAX_CRL_FILE_BYTES, CrlFile, read_crls
 from plumtree_quic.security.diagnostics import REISSUE_HINT, explain, is_ca
 from plumtree_quic.security.formats import is_pkcs12, read_certificates, read_private_key, to_der
@@ -38,12 +39,12 @@ from plumtree_quic.security.identity import (
     check_chain,
     check_clock,
     check_key,
+    choose_chain,
     is_issued_by,
     parse_certificates,
     parse_identity,
     public_key_of,
 )
-from plumtree_quic.security.issuers import complete_path
 from plumtree_quic.security.renewed_cas import best_path_first, first_to_expire
 from plumtree_quic.security.revocation import ON_STALE_CHOICES, Revocation
 
@@ -91,6 +92,14 @@ class Credentials:
     )
     """The leaf, or a CA above it that expires earlier."""
 
+    def path_at(self, now: datetime.datetime, severity: Severity) -> Certificates:
+        """Return the path by which a peer would judge this node, or `path` if none is valid."""
+        chain = [x509.load_der_x509_certificate(der) for der in self.chain_der]
+        try:
+            return choose_chain(self.leaf, chain, self.anchors, now, severity).decisive
+        except CheckFailed:
+            return self.path
+
 
 CredentialsValidator = Callable[[Credentials], None]
 """An extra check of new credentials. Raises ConfigError if the node cannot use them."""
@@ -129,7 +138,7 @@ class QuicConfig:
             exactly one URI, ``spiffe://domain/path``, which is the node's identity.
         key_path: The private key: P-256, P-384, P-521, Ed25519 or RSA of 2048 to 4096 bits.
         ca_path: The trust anchors: the CAs that issue node certificates. During a CA rollover,
-            include both the old and the new CA.
+            include both the old and the new CA. An intermediate in this file is an anchor too.
         crl_path: A file or directory of certificate revocation lists (CRLs) in PEM or DER, one from
             each root and intermediate CA. Hidden files are ignored.
         crl_on_stale: What to do with a certificate if its issuer has no current CRL that covers it:
@@ -156,6 +165,8 @@ class QuicConfig:
     _key_password: str | bytes | None
     _ca_problem: str = ""
     _last_polled_crls: object = None
+    # When the next CA in the files becomes valid, which can change the path that counts.
+    _next_ca_start: datetime.datetime | None = None
     # The result of the last `read_crls`: the files, and the error if they could not be reread.
     _crls: tuple[tuple[CrlFile, ...], str] = ((), "")
 
@@ -295,7 +306,9 @@ class QuicConfig:
         except CredentialsError as error:
             self._apply_crls_only(validate)
             return str(error), str(error)
-        if contents != self._contents:
+        start = self._next_ca_start
+        has_ca_begun = start is not None and start <= datetime.datetime.now(datetime.UTC)
+        if contents != self._contents or has_ca_begun:
             try:
                 candidate = self._with_contents(contents, validate)
             except ConfigError as error:
@@ -370,6 +383,7 @@ class QuicConfig:
     def _adopt(self, other: "QuicConfig") -> None:
         self._contents = other._contents
         self._credentials = other._credentials
+        self._next_ca_start = other._next_ca_start
         self._ca_problem = ""
 
     def _is_regression_from(self, previous: "QuicConfig") -> bool:
@@ -490,9 +504,11 @@ class QuicConfig:
             generation=generation,
             link_generation=link_generation,
             revocation=revocation,
-            path=tuple(complete_path(check_chain(leaf, chain, anchors, now), anchors)),
+            path=choose_chain(leaf, chain, anchors, now, revocation.severity_at(now)).decisive,
             first_to_expire=first_to_expire(leaf, chain, anchors, revocation, now),
         )
+        starts = (ca.not_valid_before_utc for ca in (*anchors, *chain))
+        self._next_ca_start = min((start for start in starts if start > now), default=None)
         self._contents = self._last_read_contents = contents
         self._file_names = file_names
         self.warnings = file_warnings

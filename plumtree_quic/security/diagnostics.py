@@ -199,7 +199,9 @@ def _explain_chain(
         if isinstance(algorithm, hashes.SHA1 | hashes.MD5):
             return f"{prefix}was signed with {algorithm.name.upper()}; {REISSUE_HINT}, with SHA-256"
         candidates = [ca for ca in (*anchors, *unused_intermediates) if ca.subject == cert.issuer]
-        issuer = next((ca for ca in candidates if is_issued_by(cert, ca)), None)
+        versions = [ca for ca in candidates if is_issued_by(cert, ca)]
+        # Blame a version only if no other is usable.
+        issuer = min(versions, key=lambda ca: _ca_problem(ca) or "", default=None)
         if issuer is None:
             if candidates:
                 return (

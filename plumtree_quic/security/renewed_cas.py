@@ -1,42 +1,16 @@
-"""Chooses among the paths of a leaf whose CAs have been renewed or cross-signed."""
+"""Applies the rule in ca_versions.py to the chain that a node sends, and to a chain's expiry."""
 
 import datetime
 from collections.abc import Sequence
-from contextlib import suppress
 from operator import attrgetter
 
 from cryptography import x509
 
-from plumtree_quic.security.cert_path import combinations_by_subject
-from plumtree_quic.security.identity import MAX_CHAIN_CERTIFICATES, CheckFailed, check_chain
+from plumtree_quic.security.ca_versions import choose_path
+from plumtree_quic.security.identity import choose_chain, paths_of
 from plumtree_quic.security.revocation import Revocation
 
 _not_after = attrgetter("not_valid_after_utc")
-
-
-def path_expiry(path: Sequence[x509.Certificate]) -> datetime.datetime:
-    """Return the earliest expiry on a path."""
-    return min(cert.not_valid_after_utc for cert in path)
-
-
-def valid_paths(
-    leaf: x509.Certificate,
-    intermediates: Sequence[x509.Certificate],
-    anchors: Sequence[x509.Certificate],
-    when: datetime.datetime,
-) -> list[tuple[x509.Certificate, ...]]:
-    """Return the paths that a handshake finds for some of `intermediates`, longest-lived first.
-
-    Only the intermediates vary. Leaving out an anchor would bypass a revoked CA in the CA file.
-    """
-    paths: dict[tuple[x509.Certificate, ...], None] = {}
-    for chain in dict.fromkeys((tuple(intermediates), *combinations_by_subject(intermediates))):
-        with suppress(CheckFailed):
-            path = tuple(check_chain(leaf, chain, anchors, when))
-            # The intermediates of two chains can form a path that is longer than either may be.
-            if len(path[:-1]) <= MAX_CHAIN_CERTIFICATES:
-                paths[path] = None
-    return sorted(paths, key=path_expiry, reverse=True)
 
 
 def best_path_first(
@@ -46,10 +20,9 @@ def best_path_first(
     revocation: Revocation,
     now: datetime.datetime,
 ) -> list[x509.Certificate]:
-    """Order a chain for sending. Of two versions of a CA, a handshake uses the first."""
-    paths = valid_paths(leaf, chain, anchors, now)
-    best = next((path for path in paths if not revocation.check(path, now).is_rejected), ())
-    return sorted(chain, key=lambda cert: cert not in best)
+    """Order a chain for sending. Of two versions of a CA, older nodes use the first."""
+    best = choose_chain(leaf, chain, anchors, now, revocation.severity_at(now)).path
+    return sorted(chain, key=lambda cert: cert not in best.certificates)
 
 
 def first_to_expire(
@@ -63,13 +36,12 @@ def first_to_expire(
 
     A CA does not count if `chain` or `anchors` has an unrevoked renewal that takes over from it.
     """
-    chain = best_path_first(leaf, chain, anchors, revocation, now)
-    cert = min(check_chain(leaf, chain, anchors, now), key=_not_after)
+    severity = revocation.severity_at(now)
+    cert = min(choose_chain(leaf, chain, anchors, now, severity).path.to_anchor, key=_not_after)
     while cert != leaf:
         expired_at = cert.not_valid_after_utc + datetime.timedelta(seconds=1)
-        paths = valid_paths(leaf, chain, anchors, expired_at)
-        successors = [path for path in paths if not revocation.check(path, now).is_rejected]
-        if not successors:
+        successor = choose_path(paths_of(leaf, chain, anchors), expired_at, severity)
+        if successor is None or successor.is_rejected:
             break
-        cert = min(successors[0], key=_not_after)
+        cert = min(successor.path.to_anchor, key=_not_after)
     return cert

@@ -1,7 +1,8 @@
 """CRL-based revocation checking: is a chain good, revoked or of unknown status?
 
 `Revocation.check` makes this decision for handshakes, signatures, stored messages, the node's own
-chain and the CLI. crl.py parses CRLs, and policy.py implements the deny lists.
+chain and the CLI. crl.py parses CRLs, policy.py implements the deny lists, and ca_versions.py
+decides which versions of a CA count.
 
 With crl_on_stale="closed", the check is stricter than ``openssl verify -crl_check_all`` in that:
 
@@ -23,8 +24,10 @@ from itertools import chain, pairwise, zip_longest
 import attrs
 from cryptography import x509
 
+from plumtree_quic.security.ca_versions import Certificates, Severity, complete_path
 from plumtree_quic.security.crl import CaIndex, Crl, CrlFile, format_name
-from plumtree_quic.security.issuers import complete_path, normalize_name
+from plumtree_quic.security.identity import path_problem
+from plumtree_quic.security.issuers import CaId, IssuerIndex, ca_id, normalize_name
 
 ON_STALE_CHOICES = ("open", "closed")
 """The values of `crl_on_stale`: "open" accepts a chain of unknown status, "closed" rejects it."""
@@ -49,6 +52,11 @@ class RevocationResult:
     reason: str = ""
     is_rejected: bool = False
 
+    @property
+    def severity(self) -> int:
+        """0 if the chain is accepted, 2 if it is revoked, and 1 if it is otherwise rejected."""
+        return 2 if self.status is RevocationStatus.REVOKED else int(self.is_rejected)
+
 
 @attrs.frozen
 class Revocation:
@@ -70,17 +78,24 @@ class Revocation:
     unread: dict[str, str] = attrs.field(factory=dict)
     _is_configured: bool = False
     # CAs that were removed from ca_path at run time. Their CRLs may then be dropped as well.
-    _retired: frozenset[x509.Certificate] = frozenset()
+    _retired: frozenset[CaId] = frozenset()
 
     def check(self, path: Sequence[x509.Certificate], now: datetime.datetime) -> RevocationResult:
         """Return the status of a chain, given leaf first.
 
         The chain is extended to the topmost trust anchor, which does not need a CRL itself.
         """
+        certs = complete_path(path, self.anchors, now, self.severity_at(now), path_problem)
+        return self._check_complete(certs, now)
+
+    def severity_at(self, now: datetime.datetime) -> Severity:
+        """Return the function by which `choose_path` compares complete paths."""
+        return lambda certs: self._check_complete(certs, now).severity
+
+    def _check_complete(self, certs: Certificates, now: datetime.datetime) -> RevocationResult:
         fail_closed = self.on_stale == "closed"
         if not self._is_configured and not fail_closed:
             return RevocationResult(RevocationStatus.GOOD)
-        certs = complete_path(path, self.anchors)
         topmost = certs[-1]
         for certificate, ca in zip_longest(certs, certs[1:]):
             for crl in self.crls:
@@ -113,7 +128,7 @@ class Revocation:
             return crl.is_signed_by(certificate)
         # The issuer was removed from ca_path (stored messages outlive CAs), so accept a match by
         # name, unless the CRL was signed by a CA that is still trusted.
-        return crl.signer not in self.anchors
+        return _signer_id(crl) not in set(map(ca_id, self.anchors))
 
     def _unknown_reason(
         self, certificate: x509.Certificate, ca: x509.Certificate, now: datetime.datetime
@@ -134,7 +149,7 @@ class Revocation:
         """Return a warning for each series (successive versions of a CRL) with no current CRL."""
         reasons_by_series: dict[object, list[str]] = {}
         for crl in self.crls:
-            series = crl.name, crl.key_id, crl.signer, crl.series
+            series = crl.name, crl.key_id, _signer_id(crl), crl.series
             reasons_by_series.setdefault(series, []).append(crl.stale_reason(now))
         return tuple(filter(None, map(min, reasons_by_series.values())))
 
@@ -164,9 +179,9 @@ class Revocation:
         issuers = tuple(dict.fromkeys((*anchors, *intermediates)))
         previous.verify(files, issuers)
         index = CaIndex(issuers)
-        trusted = set(anchors)
+        trusted = set(map(ca_id, anchors))
         file_names = {file.name for file in files}
-        retired = (previous._retired | set(previous.anchors)) - trusted
+        retired = (previous._retired | set(map(ca_id, previous.anchors))) - trusted
         previously_read = {crl.source for crl in previous.crls} - previous.unread.keys()
         damaged = {
             file.name: f"{file.name}: {damage}"
@@ -176,9 +191,9 @@ class Revocation:
         crls = [crl for file in files for crl in file.crls]
         unusable = list(damaged.values())
         intact = [file for file in files if file.name not in damaged]
-        warnings = [warning for file in intact for warning in _file_warnings(file)]
+        warnings = [warning for file in intact for warning in _file_warnings(file, issuers)]
         for old, is_rolled_back in _unsuperseded_crls(previous.crls, crls):
-            is_trusted = old.signer in trusted
+            is_trusted = _signer_id(old) in trusted
             if not is_trusted and (not old.serials or _is_retired(old, retired, anchors)):
                 continue
             crls.append(old)
@@ -190,8 +205,10 @@ class Revocation:
                 (unusable if is_error else warnings).append(
                     f"{old.source}: {problem}; restore it (its revocations apply until a restart)"
                 )
-        cas_with_crl = {ca for crl in crls for ca in index.candidates(crl) if _is_usable(crl, ca)}
-        warnings += [_missing_crl_message(ca) for ca in issuers if ca not in cas_with_crl]
+        cas_with_crl = {
+            ca_id(ca) for crl in crls for ca in index.candidates(crl) if _is_usable(crl, ca)
+        }
+        warnings += [_missing_crl_message(ca) for ca in issuers if ca_id(ca) not in cas_with_crl]
         return cls(
             tuple(crls),
             tuple(anchors),
@@ -213,6 +230,11 @@ class Revocation:
         for crl in (crl for file in files for crl in file.crls):
             for ca in index.candidates(crl):
                 crl.is_signed_by(ca)
+
+
+def _signer_id(crl: Crl) -> CaId | None:
+    """Return the CA that signed `crl`, if known. `crl.signer` is any one of its versions."""
+    return ca_id(crl.signer) if crl.signer is not None else None
 
 
 def _is_usable(crl: Crl, ca: x509.Certificate) -> bool:
@@ -237,7 +259,7 @@ def _describe_damage(file: CrlFile, issuers: CaIndex, *, had_crls: bool) -> str:
     return ""
 
 
-def _file_warnings(file: CrlFile) -> Iterator[str]:
+def _file_warnings(file: CrlFile, cas: Sequence[x509.Certificate]) -> Iterator[str]:
     if not file.crls:
         yield f"{file.name}: contains no CRLs; move it out of crl_path"
     for crl in file.crls:
@@ -246,7 +268,9 @@ def _file_warnings(file: CrlFile) -> Iterator[str]:
                 f"{file.name}: its CA {format_name(crl.issuer)} is not in ca_path; it applies only "
                 "to peers that present that CA's certificate"
             )
-        elif reason := crl.unusable_reason(crl.signer):
+            continue
+        versions = [ca for ca in cas if ca_id(ca) == _signer_id(crl)] or [crl.signer]
+        if reason := min(map(crl.unusable_reason, versions)):  # "" if it suits any version
             yield f"{file.name}: {reason}"
 
 
@@ -283,8 +307,8 @@ def _can_supersede(new: Crl, old: Crl) -> bool:
     return old.signer is None or new.is_signed_by(old.signer)
 
 
-def _is_retired(
-    crl: Crl, retired: frozenset[x509.Certificate], anchors: Sequence[x509.Certificate]
-) -> bool:
+def _is_retired(crl: Crl, retired: frozenset[CaId], anchors: Sequence[x509.Certificate]) -> bool:
     """Whether the issuer of `crl` was removed from ca_path and no longer chains to an anchor."""
-    return crl.signer in retired and len(complete_path([crl.signer], anchors)) == 1
+    if crl.signer is None or ca_id(crl.signer) not in retired:
+        return False
+    return not IssuerIndex(anchors).issuers_of(crl.signer)

@@ -38,7 +38,10 @@ TARGETS = {
         "tests/net/engine/test_handshake.py",
         "tests/security/test_credentials.py",
     ),
-    "plumtree_quic/security/cert_path.py": ("tests/security/test_cert_path.py",),
+    "plumtree_quic/security/cert_path.py": (
+        "tests/security/test_cert_path.py",
+        "tests/security/test_ca_versions.py",
+    ),
     "plumtree_quic/security/formats.py": ("tests/security/test_formats.py",),
     "plumtree_quic/net/engine/aioquic/tls.py": (
         "tests/net/engine/test_handshake.py",
@@ -61,6 +64,10 @@ TARGETS |= {
     f"plumtree_quic/security/{name}.py": (f"tests/security/test_{name}.py",)
     for name in ("signatures", "cert_cache")
 }
+TARGETS["plumtree_quic/security/cert_cache.py"] += (
+    "tests/security/test_renewed_cas.py",
+    "tests/security/test_ca_versions.py",
+)
 
 TARGETS |= {
     "plumtree_quic/net/accept/filter.py": ("tests/net/accept/test_filter.py",),
@@ -70,6 +77,11 @@ TARGETS |= {
 
 # Files that get only the mutations in ALSO, because their checks are conditions, not rejections.
 LISTED_ONLY = {
+    "plumtree_quic/security/ca_versions.py": (
+        "tests/security/test_ca_versions.py",
+        "tests/security/test_chain_strictness.py",
+        "tests/security/test_cert_path.py",
+    ),
     "plumtree_quic/security/verifier.py": (
         "tests/security/test_verifier.py",
         "tests/node/test_policy.py",
@@ -212,15 +224,19 @@ _ADMISSION = "plumtree_quic/driver/auth/admission.py"
 
 # (file, text, replacement). The text must occur exactly once in the file.
 _FILTER, _CERT_PATH = "plumtree_quic/net/accept/filter.py", "plumtree_quic/security/cert_path.py"
+_CA_VERSIONS = "plumtree_quic/security/ca_versions.py"
 ALSO = (
     (_FILTER, "MIN_SHORT_PACKET_BYTES <= len(data) <= max_bytes", "True"),
     (_FILTER, " and data[0] & 0xC0 == 0x40", ""),
-    (_CERT_PATH, "[cert.not_valid_before_utc, not_after]", "[not_after]"),
-    (
-        _CERT_PATH,
-        "_last_validity_change((leaf, *certs, *trusted), when)",
-        "leaf.not_valid_before_utc",
-    ),
+    (_CA_VERSIONS, "if not all(_has_begun(ca, max(now, signed_at)) for ca in cas):", "if False:"),
+    (_CA_VERSIONS, "if any(_has_expired(ca, signed_at) for ca in cas):", "if False:"),
+    (_CA_VERSIONS, " if not path.problem)", ")"),
+    (_CA_VERSIONS, "if rivals and path.is_valid_to_top:", "if rivals:"),
+    (_CA_VERSIONS, "self >= other and ", ""),
+    (_CA_VERSIONS, " and (is_current or other.has_begun)", ""),
+    (_CA_VERSIONS, "not any(_is_current(ca, now) for ca in self.file_versions)", "True"),
+    (_CA_VERSIONS, "if ca_id(ca) in map(ca_id, path[1:]):", "if False:"),
+    (_CA_VERSIONS, "return len(path) <= MAX_PATH_INTERMEDIATES", "return True"),
     (_FIFO, "while self._entries > self._max_items:", "while False:"),
     (_PULL, "link.backoff.record_failure(now, BUSY_DEBOUNCE_S)", "False"),
     (_PULL, "link.backoff.record_failure(now, debounce_s)", "False"),
@@ -323,7 +339,11 @@ ALSO = (
     (_REVOCATION, " if crl.covers(certificate)]", "]"),
     (_REVOCATION, "return min(reasons)", 'return ""'),
     (_REVOCATION, "reasons = list(self.unread.values())", "reasons = []"),
-    (_REVOCATION, "certs = complete_path(path, self.anchors)", "certs = list(path)"),
+    (
+        _REVOCATION,
+        "return self._check_complete(certs, now)\n",
+        "return self._check_complete(path, now)\n",
+    ),
     (_REVOCATION, "crls.append(old)", "pass"),
     (_CRL, "if self.next_update < now:", "if False:"),
     (_CRL, "if not isinstance(crl.signature_hash_algorithm, _STRONG_HASHES):", "if False:"),
@@ -376,7 +396,7 @@ ALSO = (
     ),
     (
         _REVALIDATION,
-        "if self._delegate.is_revoked(self._cert_path(link), peer):",
+        "if self._is_revoked(link, peer):",
         "if False:",
     ),
     (
@@ -472,7 +492,7 @@ ALSO = (
     ),
     (
         "plumtree_quic/driver/auth/keys.py",
-        "if self._policy.denies(complete_path(path, credentials.anchors), node_id):",
+        "if self._policy.denies(path, node_id):",
         "if False:",
     ),
     (_DRIVER, "self.endpoint.revalidate_links(self.loop.time())", "pass"),
@@ -515,7 +535,7 @@ ALSO = (
     ),
     ("plumtree_quic/security/cert_path.py", " | X509StoreFlags.POLICY_CHECK", ""),
     ("plumtree_quic/security/cert_path.py", "X509StoreFlags.PARTIAL_CHAIN | ", ""),
-    ("plumtree_quic/security/cert_path.py", "    store.set_time(when)\n", ""),
+    ("plumtree_quic/security/cert_path.py", " | _NO_CHECK_TIME", ""),
     (
         "plumtree_quic/net/engine/aioquic/tls.py",
         "_request_client_certificate = not context._is_client",
@@ -601,16 +621,20 @@ ALSO = (
         "parse_identity(leaf, None)",
     ),
     ("plumtree_quic/security/cert_cache.py", "entry.generation != self._generation", "False"),
-    ("plumtree_quic/security/cert_cache.py", "span.revoked = None", "pass"),
     (
         "plumtree_quic/security/cert_cache.py",
-        "span.paths or [entry.certificates[:1]]",
-        "[entry.certificates]",
+        "entry.chain = ()\n            entry.choices.clear()",
+        "pass",
     ),
     (
         "plumtree_quic/security/cert_cache.py",
-        "elif not self._is_path_revoked(entry, span):",
-        "elif False:",
+        "self._is_revoked(entry.certificates[:1], entry.node_id)",
+        "self._is_revoked(entry.certificates, entry.node_id)",
+    ),
+    (
+        "plumtree_quic/security/cert_cache.py",
+        "self._merge(cached, entry.certificates[1:])",
+        "pass",
     ),
     (
         "plumtree_quic/security/cert_cache.py",

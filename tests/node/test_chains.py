@@ -35,6 +35,10 @@ class Site:
     def issuing(self, root=None, **options):
         return (root or self.root).authority("issuing", key=self.ca_key, **options)
 
+    def unrelated(self, root=None):
+        """Return another CA, for a node that must learn the issuing CA's versions from others."""
+        return (root or self.root).authority("unrelated")
+
     def trust(self, *roots):
         (self.folder / "ca.crt").write_bytes(b"".join(root.ca_pem for root in roots))
 
@@ -84,8 +88,9 @@ async def test_messages_arrive_after_the_old_ca_has_become_invalid(tmp_path, cha
     site = Site(tmp_path, not_after=utc(seconds=SHORT_LIFE_S))
     new_root = Pki("test", common_name="new root")
     site.trust(site.root, new_root)
-    new = site.issuing(new_root if change == "new root" else site.root)
-    async with running(site.node("a", site.old), site.node("b", new)) as (a, b):
+    root = new_root if change == "new root" else site.root
+    new = site.issuing(root)
+    async with running(site.node("a", site.old), site.node("b", site.unrelated(root))) as (a, b):
         subscription = b.subscribe()
         await assert_delivered(a, subscription)
         await renew(site, a, b, new)
@@ -106,8 +111,8 @@ async def test_node_without_a_link_to_the_publisher_gets_the_chain_from_a_relay(
     site = Site(tmp_path, not_after=utc(seconds=SHORT_LIFE_S))
     new = site.issuing()
     async with (
-        running(site.node("a", site.old), site.node("b", new)) as (a, b),
-        site.node("c", new) as c,
+        running(site.node("a", site.old), site.node("b", site.unrelated())) as (a, b),
+        site.node("c", site.unrelated()) as c,
     ):
         for node, other in ((a, c), (c, a)):
             inside.accounts(node).may_connect = lambda peer, *_, other=other: peer != other.id
@@ -149,7 +154,7 @@ async def test_health_is_degraded_while_a_linked_members_signatures_are_rejected
                 await a.broadcast(b"news")
                 await asyncio.sleep(0.05)
 
-    async with running(site.node("a", site.old), site.node("b", new)) as (a, b):
+    async with running(site.node("a", site.old), site.node("b", site.unrelated())) as (a, b):
         outlive_old_ca(a, b)
         await publish_until(is_reported=True)
         assert b.health().status is HealthStatus.DEGRADED

@@ -15,14 +15,15 @@ async def test_stored_messages_outlast_the_old_ca_after_a_restart(tmp_path, kind
     site = Site(tmp_path)
     new_root = Pki("test", common_name="new root")
     site.trust(site.root, new_root)
-    new = site.issuing(new_root if change == "new root" else site.root)
+    root = new_root if change == "new root" else site.root
+    new, own = site.issuing(root), site.unrelated(root)
     store = SqliteStore(tmp_path / "b.db") if kind == "sqlite" else MemoryStore()
-    async with running(site.node("a", site.old), site.node("b", new, store=store)) as (a, b):
+    async with running(site.node("a", site.old), site.node("b", own, store=store)) as (a, b):
         await assert_delivered(a, b.subscribe())
         # The publisher sends nothing under the new chain.
         await renew(site, a, b, new)
     site.revoke(site.old)
     if change == "new root":
         site.trust(new_root)
-    async with site.node("b", new, store=store) as b:
+    async with site.node("b", own, store=store) as b:
         assert [each.payload for each in await collect(b.subscribe(since=0), 1)] == [b"news"]

@@ -621,7 +621,7 @@ def test_untrusted_chain_is_also_verified_only_once():
     assert cache.counters.keys_signatures_checked == 0
 
 
-def test_chain_is_verified_once_per_validity_span():
+def test_chain_is_verified_once_for_all_signing_times():
     old = Pki("test", not_before=at(hours=-9), not_after=at(hours=-2))
     one = member(pki=old, not_before=at(hours=-8))
     cache = Cache(credentials(), one, retention_s=86_400.0, anchors=(PKI.ca.cert, old.ca.cert))
@@ -630,8 +630,8 @@ def test_chain_is_verified_once_per_validity_span():
         assert cache.check_bundle(one.bundle(ms(at(hours=-3))), 0.0) is GOOD
         assert cache.check_bundle(one.bundle(ms(at(hours=-7))), 0.0) is GOOD
         assert cache.check_bundle(one.bundle(ms(at(hours=-1.5))), 0.0) is SignatureVerdict.UNTRUSTED
-    # Both spans, before and after the CA expired, were checked when the chain was added.
-    assert cache.counters.keys_chains_checked == checked == 2
+    # Validation does not depend on the time, so it was done when the chain was added.
+    assert cache.counters.keys_chains_checked == checked == 1
 
 
 def test_every_verdict_is_counted_under_its_name():

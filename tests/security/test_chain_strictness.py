@@ -23,13 +23,14 @@ def test_revoked_ca_in_the_ca_file_is_not_bypassed_by_an_offered_version():
     assert verdicts(cache, one) == [SignatureVerdict.REVOKED] * 4
 
 
-def test_denied_root_is_not_bypassed_by_another_version_in_the_ca_file():
-    twin = Pki("test", key=PKI.ca.key, not_before=utc(days=-30))
-    anchors = (PKI.ca.cert, twin.ca.cert)
+@pytest.mark.parametrize("first", [0, 1])
+def test_root_is_denied_once_every_version_in_the_ca_file_is(first):
+    roots = [PKI.ca, Pki("test", key=PKI.ca.key, not_before=utc(days=-30)).ca]
     one = member()
-    cache = Cache(LOCAL, one, anchors=anchors)
-    used_by_handshakes = check_chain(one.cert.cert, (), anchors, NOW)[-1]
-    cache.revoke(PKI.ca if used_by_handshakes == PKI.ca.cert else twin.ca)
+    cache = Cache(LOCAL, one, anchors=tuple(root.cert for root in roots))
+    cache.revoke(roots.pop(first))
+    assert verdicts(cache, one) == [GOOD] * 4
+    cache.revoke(roots[0])
     assert verdicts(cache, one) == [SignatureVerdict.REVOKED] * 4
 
 

@@ -67,8 +67,8 @@ def test_signatures_from_before_and_after_a_renewal_verify_with_the_served_chain
     assert cache.add_chain(relay.chain(old.key_id), 0.0)
     assert cache.check_bundle(old.bundle(NOW_MS - 900_000), 0.0) is GOOD
     assert cache.check_bundle(old.bundle(NOW_MS), 0.0) is GOOD
-    # No version of the CA was valid in between.
-    assert cache.check_bundle(old.bundle(NOW_MS - 450_000), 0.0) is SignatureVerdict.UNTRUSTED
+    # The renewed version also covers the gap before it.
+    assert cache.check_bundle(old.bundle(NOW_MS - 450_000), 0.0) is GOOD
 
 
 @pytest.mark.parametrize("first", [0, 1])

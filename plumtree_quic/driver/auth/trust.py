@@ -70,6 +70,10 @@ class Trust:
         """Return why the revocation status of some certificates could not be determined."""
         return tuple(self._driver.keys.unknown_status_reasons)
 
+    def has_ca_expired(self) -> bool:
+        """Return whether a CA in use has expired since the driver last revalidated its peers."""
+        return self._driver.keys.has_ca_expired()
+
     def is_trusted(self, member: NodeId) -> bool:
         """Return whether the certificate on the link to `member` is still accepted."""
         endpoint = self._driver.endpoint

@@ -6,6 +6,7 @@ security/identity.py before the handshake can complete. If a future aioquic rena
 overridden here, or accepts an invalid certificate, `selftest.self_test` refuses to start the node.
 """
 
+import datetime
 import hmac
 from collections.abc import Sequence
 from typing import NoReturn, cast
@@ -30,6 +31,7 @@ from plumtree_quic.security.identity import (
     check_expected_peer,
     check_issuer_keys,
     check_key,
+    choose_chain,
     parse_certificates,
     parse_identity,
     public_key_of,
@@ -246,12 +248,12 @@ class MutualTlsContext(tls.Context):
         credentials = self.policy.credentials
         now = policy.wall_clock()
         check_clock(now)
-        cert_path = check_chain(leaf, self._peer_certificate_chain, credentials.anchors, now)
+        check_chain(leaf, self._peer_certificate_chain, credentials.anchors, now)
         self._mark_passed(Step.DATES)
         self._mark_passed(Step.CHAIN)
         peer = parse_identity(leaf, credentials.trust_domain)
         self._mark_passed(Step.IDENTITY)
-        if policy.is_revoked is not None and policy.is_revoked(cert_path, peer):
+        if self._is_revoked(leaf, peer, now):
             raise CheckFailed(
                 Step.REVOCATION, Alert.CERTIFICATE_REVOKED, "certificate is revoked", peer
             )
@@ -264,6 +266,15 @@ class MutualTlsContext(tls.Context):
         self._mark_passed(Step.ADMISSION)
         self.peer_id = peer
         self.peer_leaf = leaf
+
+    def _is_revoked(self, leaf: x509.Certificate, peer: NodeId, now: datetime.datetime) -> bool:
+        is_revoked = self.policy.is_revoked
+        if is_revoked is None:
+            return False
+        chain = self._peer_certificate_chain
+        anchors = self.policy.credentials.anchors
+        choice = choose_chain(leaf, chain, anchors, now, lambda path: is_revoked(path, peer))
+        return choice.is_rejected
 
     # --- step 13: no step was skipped -------------------------------------------------------------
 
