@@ -123,8 +123,9 @@ class Delegate:
     def validate(self, message: Message) -> bool:
         """Return whether to accept and forward a message from another member.
 
-        Returning False rejects the whole bundle (batch) that contains the message. The chunks of a
-        large message are forwarded as they arrive; the message is validated after reassembly,
-        possibly more than once.
+        Returning False rejects only this message, also in later replays from the store. The others
+        in its bundle (batch) are delivered on this node, but the bundle is not relayed, because it
+        is signed as a whole. Large and private messages are relayed as they arrive, and validated
+        after reassembly or decryption, possibly more than once.
         """
         raise NotImplementedError

@@ -1,12 +1,13 @@
 """Tells subscriptions and groups which messages a node has, and which may still arrive."""
 
-from collections.abc import Awaitable, Collection, Sequence
+from collections.abc import Awaitable, Collection, Mapping, Sequence
 from math import inf
 from typing import TYPE_CHECKING
 
 import attrs
 
 from plumtree_quic import wire
+from plumtree_quic.driver.partial_bundles import BundleKey
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.signed import Range
@@ -118,6 +119,11 @@ class Streams:
         self._driver.persistence.fail_waiters()
 
     # --- messages that the node retains -----------------------------------------------------------
+
+    @property
+    def rejected(self) -> Mapping[BundleKey, Intervals]:
+        """A live view of `PartialBundles.rejected`."""
+        return self._driver.partial_bundles.rejected
 
     def retained(self, stream: StreamKey) -> Intervals:
         """Return the messages that are in the cache or the store."""

@@ -114,8 +114,6 @@ async def test_validate_stops_a_rejected_message(pki):
         b.subscribe() as messages,
     ):
         await a.broadcast(b"bad")
-        # A bundle is validated as a whole, so keep the two messages in separate ones.
-        await until(lambda: inside.core(b).bundles_rejected)
         await a.broadcast(b"good")
         assert [each.payload for each in await collect(messages, 1)] == [b"good"]
         assert b.stats()["messages_delivered"] == 1
