@@ -14,7 +14,7 @@ from plumtree_quic.concurrency.user_code import is_awaitable, name_of, signature
 from plumtree_quic.errors import ConfigError, InvalidPayload, RejectedPayload
 
 if TYPE_CHECKING:
-    from plumtree_quic.node.rpc.handlers import Request
+    from plumtree_quic.node.rpc.jobs import Request
 
 # An attribute of each wrapper. `functools.wraps` copies it to any decorator around that.
 _DECODES = "_plumtree_quic_decodes"
@@ -62,6 +62,10 @@ def with_decoding(
     wrapper: Any = on_loop if inspect.iscoroutinefunction(function) else in_thread
     signature = inspect.signature(wrapper)
     functools.update_wrapper(wrapper, function)
+    # A partial or a callable object has no name to copy, and logs and metrics need one.
+    named = getattr(function, "func", function)
+    wrapper.__module__ = getattr(named, "__module__", None)
+    wrapper.__qualname__ = getattr(named, "__qualname__", type(named).__qualname__)
     wrapper.__signature__ = signature  # registration checks that it takes one argument
     setattr(wrapper, _DECODES, True)
     return typing.cast("Callable[[Any], Any]", wrapper)
@@ -103,7 +107,7 @@ def resolve(annotation: object, function: object) -> Any:
 
 def takes_message(function: Callable[..., Any], kind: object) -> bool:
     """Return whether `function` is `@typed`, or is annotated to take a `Message`, not a `kind`."""
-    if getattr(function, _DECODES, False):
+    if getattr(function, _DECODES, False) is True:  # a mock has every attribute
         return True
     first, _ = read_parameters(f"subscriber {name_of(function)}", function)
     with contextlib.suppress(NameError, AttributeError, SyntaxError):

@@ -3,6 +3,7 @@
 import asyncio
 import functools
 from dataclasses import dataclass
+from unittest import mock
 
 import pytest
 
@@ -135,6 +136,41 @@ def test_group_dead_letters_an_invalid_payload_without_retries():
 
     run_in_virtual_time(main())
     assert seen == [Order(1)]
+
+
+def test_mock_gets_the_values_of_a_batch_and_key_gets_the_messages():
+    function = mock.AsyncMock()
+    key = mock.Mock(return_value="key")
+
+    async def main():
+        async with cluster(2) as net:
+            net[1].subscriber(ORDERS, function, concurrency=2, key=key)
+            await net[0].broadcast_many([b'{"cents":1}', b"invalid", b'{"cents":2}'], "orders")
+            await asyncio.sleep(1)
+
+    run_in_virtual_time(main())
+    assert function.await_args_list == [mock.call(Order(1)), mock.call(Order(2))]
+    assert [type(call.args[0]) for call in key.call_args_list] == 3 * [Message]
+
+
+class Billing:
+    async def __call__(self, order):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("function", "name"),
+    [(Billing(), "Billing"), (functools.partial(Billing.__call__, None), "Billing.__call__")],
+)
+def test_log_names_a_subscriber_that_is_not_a_plain_function(function, name, caplog):
+    async def main():
+        async with cluster(1) as net:
+            net[0].subscriber(ORDERS, function, own=True)
+            await net[0].broadcast(b"invalid", "orders")
+            await asyncio.sleep(1)
+
+    run_in_virtual_time(main())
+    assert f"subscriber {__name__}.{name} (topic" in caplog.text
 
 
 def test_subscription_yields_the_messages_of_its_name():
