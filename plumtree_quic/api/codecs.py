@@ -13,9 +13,10 @@ from typing import Any, NamedTuple
 import attrs
 
 from plumtree_quic.api.corruption import lost_in_json, misread
+from plumtree_quic.api.iterators import buffered, holds_iterator
 from plumtree_quic.api.json_formats import JsonFormat, format_for
 from plumtree_quic.api.positions import Position
-from plumtree_quic.api.round_trip import children, holds_iterator
+from plumtree_quic.api.round_trip import children
 from plumtree_quic.api.serializers import serializers_in
 from plumtree_quic.api.type_hints import UNTYPED_CONTAINERS
 from plumtree_quic.errors import ConfigError, InvalidPayload
@@ -59,10 +60,14 @@ class Codec:
                 implies this.
         """
         attempts: list[_Attempt] = []
+        is_buffered = False
         for dump in self._format.dumps:
             try:
-                if attempts and holds_iterator(value):
+                if attempts and (is_buffered or holds_iterator(value)):
                     break
+                if self._format.has_iterable and holds_iterator(value):
+                    is_buffered = True
+                    value = value if serializers_in(self._kind) else buffered(value)
                 payload = dump(value)
             except Exception as error:
                 problem = "" if attempts else self._explain_dump_error(value, error)
@@ -135,6 +140,8 @@ class Codec:
         """Return what would be corrupted, or "". `payload` is the library's own JSON."""
         try:
             builtins = self._format.to_builtins(value)
+            if self._format.has_iterable and not holds_iterator(value):
+                builtins = buffered(builtins)  # pydantic converts the items of an iterator lazily
         except Exception:  # for example, pydantic cannot put the dicts of models in a set
             builtins = value
         try:

@@ -61,19 +61,15 @@ def check_nothing_is_ignored(kind: Any) -> None:
     """Raise TypeError if `kind` has a constraint that neither library would see."""
     parts = parts_of(kind)
     marks = list(parts.metadata)
-    has_validator = any(hasattr(mark, "__get_pydantic_core_schema__") for mark in marks)
     for cls in map(class_of, parts.types):
-        if not isinstance(cls, type):
-            continue
-        if _is_from_pydantic_1(cls):
-            if has_validator:
-                continue  # which can convert it
-            raise TypeError(f"{cls.__name__} needs pydantic.v1: use the types of pydantic 2")
+        if not isinstance(cls, type) or _is_from_pydantic_1(cls):
+            continue  # a class of pydantic.v1 enforces its own constraints
         if hasattr(cls, "__pydantic_model__") and hasattr(cls, "__post_init__"):
             continue  # a dataclass of pydantic.v1 validates itself there
         defaults = defaults_of(cls)
         marks += defaults
-        marks += [each for base in cls.__mro__ for each in vars(base).values()]
+        attributes = (each for base in cls.__mro__ for each in vars(base).values())
+        marks += [each for each in attributes if isinstance(each, classmethod)]
         if not dataclasses.is_dataclass(cls) and any(
             type(each).__name__ == "FieldInfo" and getattr(each, "metadata", None)
             for each in defaults
@@ -89,6 +85,22 @@ def check_nothing_is_ignored(kind: Any) -> None:
         )
 
 
+def check_no_type_needs_pydantic_1(schema: object) -> None:
+    """Raise TypeError if a required part of a core schema calls a validator of pydantic.v1.
+
+    pydantic 2 passes such a validator the wrong arguments, so every payload would fail.
+    """
+    if isinstance(schema, dict) and schema.get("type") != "default":
+        function = schema.get("function") if schema.get("type") == "with-info" else None
+        if str(getattr(function, "__module__", "")).startswith("pydantic.v1."):
+            name = getattr(getattr(function, "__self__", None), "__name__", "one of its types")
+            raise TypeError(f"{name} needs pydantic.v1: use the types of pydantic 2")
+        schema = list(schema.values())
+    if isinstance(schema, list):
+        for child in schema:
+            check_no_type_needs_pydantic_1(child)
+
+
 def _is_from_pydantic_1(cls: type) -> bool:
     return any(base.__module__.startswith("pydantic.v1.") for base in cls.__mro__)
 
@@ -100,7 +112,7 @@ def _is_pydantic_1_constraint(mark: Any) -> bool:
         return False
     # Its Field keeps unknown arguments, such as pydantic 2's `pattern`, in `extra`.
     limits = mark.get_constraints() - {"allow_mutation"}
-    return bool(limits or mark.const or _LIMITS & mark.extra.keys())
+    return bool(limits or mark.const or mark.exclude or _LIMITS & mark.extra.keys())
 
 
 def check_msgspec_can_encode(kind: Any) -> None:

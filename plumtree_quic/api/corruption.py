@@ -44,6 +44,8 @@ def lost_in_json(value: Any, kind: Any, builtins: Any, payload: bytes) -> Iterat
 def _lost(sent: Any, data: Any, path: FieldPath) -> Iterator[FieldPath]:
     if is_root_model(sent):
         sent = sent.root
+    if isinstance(sent, enum.Enum):
+        sent = sent.value
     if is_record(type(sent)) and isinstance(data, dict):
         sent = {key: item for key, item in by_json_key(sent).items() if key in data}
     elif is_record(type(sent)) and isinstance(data, list):
@@ -134,9 +136,6 @@ def misread(
         is_converted = isinstance(sent, str) != isinstance(received, str)
         if uses_base64 and is_converted and not position.is_untyped:
             yield ()
-    elif isinstance(received, Iterator):
-        if _has_null_for_float(received):
-            yield ()
     else:
         for name, before, after, child in _pairs(sent, received, position):
             for path in misread(before, after, child, uses_base64=uses_base64):
@@ -167,13 +166,3 @@ def _pairs(sent: Any, received: Any, position: Position) -> Iterator[tuple[Any, 
         elif len(sent) == len(received):
             for index, (before, after) in enumerate(zip(sent, received, strict=True)):
                 yield index, before, after, position.child(Slot.ITEM, index)
-
-
-def _has_null_for_float(items: Iterator[object]) -> bool:
-    """pydantic validates the items of an `Iterable` only when they are read."""
-    try:
-        list(items)
-    except Exception as error:
-        errors = error.errors() if hasattr(error, "errors") else []
-        return any(each["type"] == "float_type" and each["input"] is None for each in errors)
-    return False

@@ -12,7 +12,7 @@ import functools
 import json
 import re
 import typing
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from traceback import walk_tb
 from typing import Any, NamedTuple
 
@@ -21,6 +21,7 @@ import attrs
 from plumtree_quic.api.aliases import dump_as_input
 from plumtree_quic.api.constraints import (
     check_msgspec_can_encode,
+    check_no_type_needs_pydantic_1,
     check_nothing_is_ignored,
     check_pydantic_can_validate,
     comes_from,
@@ -62,6 +63,7 @@ class JsonFormat:
         dumps: the ways to encode a value, in order of preference.
         to_builtins: applies the serializers and exclusions, but keeps what JSON cannot hold.
         uses_base64: whether bytes are written as base64 unless the type says otherwise.
+        has_iterable: whether the type declares an `Iterable`, whose value is an iterator.
         steps: decode a payload. Each step takes the result of the one before.
         field_names: the names that the type declares, which are safe to show in an error.
     """
@@ -70,6 +72,7 @@ class JsonFormat:
     comparison: Comparison
     to_builtins: Callable[[Any], Any] = lambda value: value
     uses_base64: bool = True
+    has_iterable: bool = False
     steps: tuple[LoadStep, ...]
     field_names: frozenset[str] = frozenset()
 
@@ -123,6 +126,7 @@ def _pydantic_format(kind: Any) -> JsonFormat:
     names = frozenset(_pydantic_names(dict(adapter.core_schema)))
     check_pydantic_can_validate(kind)  # only now, with its forward references resolved
     check_nothing_is_ignored(kind)
+    check_no_type_needs_pydantic_1(adapter.core_schema)
     dump = functools.partial(adapter.dump_json, by_alias=True, warnings="error")
     # A receiver may have a model of its own, which reads what pydantic writes. So keep that, and
     # add the names that this model reads. Replace it only if this model rejects it.
@@ -133,6 +137,7 @@ def _pydantic_format(kind: Any) -> JsonFormat:
         comparison=Comparison(dump=to_json, sends_subclass_fields=as_any, guesses_unions=True),
         to_builtins=functools.partial(adapter.dump_python, by_alias=True, warnings=False),
         uses_base64=False,
+        has_iterable=any(class_of(part) in (Iterable, Generator) for part in parts_of(kind).types),
         steps=(LoadStep(adapter.validate_json, _locate_pydantic),),
         field_names=names,
     )

@@ -45,21 +45,6 @@ def children(value: Any) -> Iterator[tuple[object, Any]]:
             yield None, item
 
 
-def holds_iterator(value: object) -> bool:
-    """Return whether `value` contains an iterator, which can be encoded only once."""
-    seen: dict[int, object] = {}  # holds each part, so that its id is not reused
-    pending = [value]
-    while pending:
-        part = pending.pop()
-        if type(part) in _SCALARS or id(part) in seen:
-            continue
-        if isinstance(part, Iterator):
-            return True
-        seen[id(part)] = part
-        pending += (child for _, child in children(part))
-    return False
-
-
 @attrs.frozen(kw_only=True)
 class Comparison:
     """Compares the values of one library.
@@ -85,6 +70,8 @@ class Comparison:
             return None
         if is_root_model(sent) and not is_record(cls) and self._may_convert(position):
             return self.difference(sent.root, received, position)
+        if isinstance(received, Iterator):
+            return ()  # pydantic has not validated its items yet
         if isinstance(received, COLLECTIONS):
             return self._in_collection(sent, received, position)
         if cls not in _SCALARS and is_record(cls):

@@ -272,7 +272,15 @@ STYLES = ["model", "dataclass", "pydantic dataclass", "attrs", "Struct", "NamedT
 
 @pytest.mark.parametrize("style", STYLES)
 @pytest.mark.parametrize(
-    "limit", [{"gt": 0}, {"regex": "a"}, {"pattern": "a"}, {"min_items": 1}, {"const": True}]
+    "limit",
+    [
+        {"gt": 0},
+        {"regex": "a"},
+        {"pattern": "a"},
+        {"min_items": 1},
+        {"const": True},
+        {"exclude": True},
+    ],
 )
 def test_constraint_of_pydantic_1_is_refused(style, limit):
     annotated = class_with(style, list[Annotated[Any, v1.Field(**limit)]])
@@ -301,7 +309,11 @@ def test_validator_and_type_of_pydantic_1_are_refused():
     class Model(v1.BaseModel):
         value: int
 
-    for kind in (Checked, Model, Envelope[v1.PositiveInt]):
+    @v1.dataclasses.dataclass
+    class Order:
+        value: v1.PositiveInt
+
+    for kind in (Checked, Model, list[Model], Order, Envelope[v1.PositiveInt]):
         with warnings.catch_warnings(action="ignore"), pytest.raises(ConfigError):
             decode(b'{"value":-1}', kind)
 

@@ -337,6 +337,13 @@ def test_rounded_value_is_not_replaced_by_the_default_of_its_alias():
     assert encode(kind(value=1.25)) == b'{"Value":1,"value":1}'
 
 
+def test_error_in_an_iterable_does_not_quote_the_item():
+    with pytest.raises(ConfigError) as caught:
+        encode(model(collections.abc.Iterable[int])(value=[1, "hunter2"]))
+    assert "hunter2" not in str(caught.value)
+    assert caught.value.__context__ is None
+
+
 def test_iterator_is_not_encoded_again_for_an_alias():
     kind = model(Any, Field(serialization_alias="Value"))
     assert encode(kind(value=iter([1, 2]))) == b'{"Value":[1,2]}'

@@ -12,6 +12,7 @@ import json
 import logging
 import math
 import uuid
+import warnings
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Annotated, Any, NamedTuple
@@ -19,7 +20,8 @@ from typing import Annotated, Any, NamedTuple
 import attrs
 import msgspec
 import pydantic
-from pydantic import BaseModel, Field, PlainSerializer, SecretStr
+from pydantic import BaseModel, Field, PlainSerializer, SecretStr, v1
+from pydantic_core import core_schema
 from typing_extensions import TypedDict
 
 from plumtree_quic import PlumtreeError
@@ -42,6 +44,42 @@ def lossy(kind, default=..., **config):
 
 def record(kind):
     return dataclasses.make_dataclass("Record", [("value", kind)])
+
+
+Limit = model(float | None)
+Bound = enum.Enum("Bound", {"NONE": math.inf})
+
+
+class Legacy(v1.BaseModel):
+    cents: int = v1.Field(gt=0)
+
+    @v1.validator("cents", allow_reuse=True)
+    def is_small(cls, cents):
+        assert cents < 100
+        return cents
+
+
+with warnings.catch_warnings(action="ignore"):  # pydantic warns about mixing its versions
+    WithoutLegacy = model(Legacy | None, Field(None, exclude=True))
+
+    class Adapted(BaseModel):
+        value: Legacy
+
+        @pydantic.field_validator("value", mode="plain")
+        @classmethod
+        def load(cls, data):
+            return Legacy.validate(data)
+
+        @pydantic.field_serializer("value")
+        def dump(self, value):
+            return value.dict()
+
+
+class Bridged(Legacy):
+    @classmethod
+    def __get_pydantic_core_schema__(cls, _source, _handler):
+        dump = core_schema.plain_serializer_function_ser_schema(lambda value: value.dict())
+        return core_schema.no_info_plain_validator_function(cls.validate, serialization=dump)
 
 
 def for_json(kind, function):
@@ -244,6 +282,15 @@ INTENDED = {
     "int for a bool": lambda: (1, bool),
     "Iterable": lambda: model(Iterable[int])(value=[1, 2]),
     "Iterable of models": lambda: model(Iterable[Cat])(value=(Cat(value=x) for x in "ab")),
+    "Iterable with None": lambda: lossy(Iterable[float | None])(value=[1.0, None]),
+    "Iterable with a mask": lambda: model(Iterable[str])(value=[10 * "*"]),
+    "Iterable of redacted secrets": lambda: model(Iterable[Redacted])(value=[Redacted(value="a")]),
+    "start of an endless Iterable": lambda: model(
+        for_json(Iterable[int], lambda items: list(itertools.islice(items, 2)))
+    )(value=itertools.count()),
+    "pydantic.v1 model with a validator": lambda: Adapted(value={"cents": 1}),
+    "pydantic.v1 model with a schema": lambda: model(Bridged)(value={"cents": 1}),
+    "pydantic.v1 model, excluded": WithoutLegacy,
     "Iterable with an alias": lambda: model(Iterable[int], Field(serialization_alias="v"))(
         value=[1, 2]
     ),
@@ -276,6 +323,18 @@ CORRUPTED = {
     "infinity": lambda: lossy(float | None)(value=math.inf),
     "rounded infinity": lambda: model(Rounded)(value=math.inf),
     "infinity in an Iterable": lambda: model(Iterable[float])(value=[math.inf]),
+    "infinity in an Iterable with None": lambda: model(Iterable[float | None])(value=[math.inf]),
+    "infinity in nested Iterables": lambda: model(dict[str, list[Iterable[Iterable[Any]]]])(
+        value={"a": [[[1.0], [None, math.inf]]]}
+    ),
+    "infinity in an Iterable of models": lambda: model(Iterable[Limit])(
+        value=[Limit(value=math.inf)]
+    ),
+    "infinity in a generator": lambda: ((Limit(value=x) for x in [math.inf]), Iterable[Limit]),
+    "infinity in an Iterable beside an excluded field": lambda: pydantic.create_model(
+        "Model", value=Iterable[float], token=(str, Field(exclude=True))
+    )(value=[math.inf], token="a"),
+    "infinity in an enum": lambda: model(Bound)(value=Bound.NONE),
     "NaN in a subclass": lambda: (Discounted(1, {2: [math.nan]}), Quote),
     "infinity in an extra key": lambda: ({"cents": 1, "limit": math.inf}, DictQuote),
     "infinity for an int": lambda: (math.inf, int),
