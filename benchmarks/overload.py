@@ -21,7 +21,7 @@ from random import Random
 
 import attrs
 
-from plumtree_quic import HandlerBusy, Node, Request, TimedOut
+from plumtree_quic import LinkError, Node, Request
 from plumtree_quic.testing import cluster, run_in_virtual_time
 
 LOADS = (0.5, 0.75, 1.0, 1.25, 1.5, 2.0, 2.5, 3.0)
@@ -36,12 +36,14 @@ class Workload:
         spread: returns the duration of a call as a multiple of `mean_s`.
         is_cancelable: if not, a call holds its slot until it ends, as a plain `def` does.
         attempts: how often a caller tries each request, without any backoff.
+        cancel_after_s: when a caller cancels a request that is still pending, if ever.
     """
 
     mean_s: float
     spread: Callable[[Random], float] = lambda _: 1.0
     is_cancelable: bool = True
     attempts: int = 1
+    cancel_after_s: float | None = None
     servers: int = 2
     concurrency: int = 2
 
@@ -80,8 +82,9 @@ async def measure(workload: Workload, load: float, calls: int = 2_000, seed: int
 
     async def ask(caller: Node) -> None:
         for _ in range(workload.attempts):
-            with contextlib.suppress(HandlerBusy, TimedOut):
-                await caller.request_any(b"", handler="work")
+            with contextlib.suppress(LinkError, TimeoutError):
+                async with asyncio.timeout(workload.cancel_after_s):
+                    await caller.request_any(b"", handler="work")
                 answered_at.append(loop.time())
                 return
 

@@ -1,13 +1,15 @@
 """Requests are queued and shed between this version and releases that cannot move them."""
 
 import asyncio
+import contextlib
 import sys
 
 import pytest
 
+from plumtree_quic.node.rpc import shedding
 from tests.compat.conftest import since
 from tests.rigs.site import Site
-from tests.rigs.waiting import WAIT_S, until
+from tests.rigs.waiting import until
 
 pytestmark = [pytest.mark.slow, since("0.2.0")]
 
@@ -23,7 +25,7 @@ async def main():
         await node.join([sys.argv[1]])
         await asyncio.to_thread(sys.stdin.readline)
         try:
-            await node.request(sys.argv[2], b"", 5, handler="work")
+            await node.request(sys.argv[2], b"", 10, handler="work")
         except Exception as error:
             print(type(error).__name__, flush=True)
         await asyncio.to_thread(sys.stdin.readline)
@@ -32,7 +34,8 @@ asyncio.run(main())
 """
 
 
-async def test_release_gets_only_the_frames_that_it_knows(released, tmp_path):
+async def test_release_gets_only_the_frames_that_it_knows(released, tmp_path, monkeypatch):
+    monkeypatch.setattr(shedding, "MARGIN_SHARE", 0.9)  # shed long before the deadline
     site = Site(tmp_path, "new", "old")
     finish = asyncio.Event()
     async with site.node("new") as new:
@@ -42,8 +45,6 @@ async def test_release_gets_only_the_frames_that_it_knows(released, tmp_path):
             await finish.wait()
             return b"new"
 
-        # As after calls of a minute, so that a request is shed long before its deadline.
-        new._lifecycle.rpc.handlers._handlers["work"].service_times.append(60.0)
         command = [sys.executable, "-c", OLD_NODE, new.address, str(new.id)]
         pipe = asyncio.subprocess.PIPE
         old = await asyncio.create_subprocess_exec(
@@ -51,10 +52,10 @@ async def test_release_gets_only_the_frames_that_it_knows(released, tmp_path):
         )
         try:
             await until(lambda: sum("work" in each.handlers for each in new.members()) == 2)
-            stuck = asyncio.create_task(new.request(new.id, b"", 10 * WAIT_S, handler="work"))
+            stuck = asyncio.create_task(new.request(new.id, b"", 3_600, handler="work"))
             await until(lambda: new.stats()["handlers_running"])
             # Until both members have been measured, the balancer picks either.
-            options = {"handler": "work", "own": True, "timeout": 10 * WAIT_S}
+            options = {"handler": "work", "own": True, "timeout": 3_600}
             calls = asyncio.gather(*(new.request_any(b"", **options) for _ in range(20)))
             await until(lambda: new.stats()["handlers_waiting"])
             old.stdin.write(b"\n")
@@ -62,6 +63,8 @@ async def test_release_gets_only_the_frames_that_it_knows(released, tmp_path):
             finish.set()
             assert {await stuck, *await calls} == {b"new", b"old"}
             assert new.stats()["links_down"] == 0
+            await old.communicate(b"\n")
         finally:
-            old.kill()
-            await old.communicate()
+            with contextlib.suppress(ProcessLookupError):
+                old.kill()
+            await old.wait()

@@ -76,6 +76,7 @@ class _RequestDraft(Draft, Request):
 class _Counters:
     requests_answered: int = 0
     requests_refused: int = 0
+    requests_moved: int = 0
     requests_abandoned: int = 0
     handler_errors: int = 0
     handlers_overdue: int = 0
@@ -246,6 +247,9 @@ class Handlers:
         if message.kind is DirectKind.REPLY_REFUSED:
             error_text = f"the reply exceeds the max_message_size of {peer}"
             self._record_error(job, MessageTooLarge(error_text))
+        elif job.queue is not None or job.waited_s:
+            now = self._transport.loop.time()
+            job.handler.history.record_cancel(job.age_s(now), now)
         self._abandon(job)
 
     def _is_nested_call(self, peer: NodeId) -> bool:
@@ -264,7 +268,10 @@ class Handlers:
             handler.watchers.pop(peer, None)
 
     def _send_rejection(self, peer: NodeId, seq: int, reason: RejectReason) -> None:
-        self._counters.requests_refused += 1
+        if reason is RejectReason.RECALLED:
+            self._counters.requests_moved += 1
+        else:
+            self._counters.requests_refused += 1
         self._transport.try_send(peer, Direct(DirectKind.REFUSAL, seq, wire.pack_refusal(reason)))
 
     def _accept(self, handler: Handler, peer: NodeId, seq: int, call: CallPayload) -> Job:
@@ -298,9 +305,10 @@ class Handlers:
 
     def _receive_pieces(self, job: Job, size: int) -> None:
         caller = job.request.origin
+        self.scheduler.shed_stale_uploads(job.handler, caller)
         job.transfer = transfer = self._transport.receive_large(caller, False, job.seq, size)
         assert transfer is not None  # `on_call` has already ruled out a duplicate.
-        self.scheduler.enqueue(job, job.handler.arriving)
+        job.move_to(job.handler.arriving)
         transfer.payload.add_done_callback(lambda payload: self._on_payload(job, payload))
 
     def _on_payload(self, job: Job, future: asyncio.Future[bytes | None]) -> None:
@@ -398,7 +406,7 @@ class Handlers:
             discard(result)
         latency_s = time.monotonic() - job.arrived_at
         job.handler.stats.latency.observe(latency_s)
-        job.handler.service_times.append(latency_s - job.waited_s)
+        job.handler.history.durations.append(latency_s - job.waited_s)
         if job.caller_state.is_gone:
             if error is not None and not isinstance(error, asyncio.CancelledError):
                 self._record_error(job, error)

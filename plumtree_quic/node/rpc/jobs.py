@@ -17,7 +17,7 @@ from plumtree_quic.concurrency.user_code import (
 )
 from plumtree_quic.ids import NodeId
 from plumtree_quic.node.rpc.caller_queue import CallerQueue
-from plumtree_quic.node.rpc.shedding import ServiceTimes
+from plumtree_quic.node.rpc.shedding import CallHistory
 from plumtree_quic.observe.callback_health import SATURATED_S, CallbackIssue, CallbackMonitor
 from plumtree_quic.observe.calls import HANDLER_REASONS, CallStats
 
@@ -106,7 +106,7 @@ class Handler:
     unsent_bytes: int = 0
     overdue: set["Job"] = attrs.field(factory=set)
     watchers: dict[NodeId, int] = attrs.field(factory=dict)
-    service_times: ServiceTimes = attrs.field(factory=ServiceTimes)
+    history: CallHistory = attrs.field(factory=CallHistory)
     queued_since: float = 0.0
     stats: CallStats = attrs.field(factory=partial(CallStats.zero, HANDLER_REASONS))
 
@@ -155,12 +155,12 @@ class Job:
     Attributes:
         deadline: when the caller stops waiting, in event loop time.
         waited_s: how long it was queued before it started.
-        rtt_s: the round-trip time to the caller, once the request has been queued for NOTICE_S.
+        rtt_s: the round-trip time to the caller, once the request has been reported as queued.
         future: the running handler, and later the task that sends its response. None if queued.
         call: identifies this call of the handler function, once it has started.
         transfer: receives a large request, and reserves its memory until the handler starts.
         queue: the handler's `waiting` or `arriving`, while the request is in one of them.
-        queue_timer: tells the caller that the request is in that queue, and later sheds it.
+        queue_timer: tells the caller that the request is in `waiting`, and later sheds it.
         overdue_timer: reports a handler that keeps running after the request was abandoned.
         span: lasts until the request is answered, rejected or abandoned. None if it is not traced.
         has_failed: whether the handler's `stats` count it as failed.
@@ -183,6 +183,10 @@ class Job:
     overdue_timer: asyncio.TimerHandle | None = None
     span: "OpenSpan | None" = None
     has_failed: bool = False
+
+    def age_s(self, now: float) -> float:
+        """Return the time since the request arrived. `now` is in event loop time."""
+        return now - self.deadline + self.timeout_s
 
     def count_failure(self, reason: str) -> None:
         """Count only the first reason: a handler can still raise after its caller has timed out."""

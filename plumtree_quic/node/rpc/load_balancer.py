@@ -84,6 +84,7 @@ class MemberLoad:
             previous one, from any member.
         penalty_s: the least latency to expect because of failures, as of `failed_at`.
         raised_at: the time of the handler's last exception.
+        raised_again_at: the time of its last exception that closely followed another.
         rtt_s: the round-trip time, cached until `rtt_expires_at`.
     """
 
@@ -97,6 +98,7 @@ class MemberLoad:
     penalty_s: float = 0.0
     failed_at: float = 0.0
     raised_at: float = -inf
+    raised_again_at: float = -inf
     rtt_s: float = 0.0
     rtt_expires_at: float = 0.0
 
@@ -132,18 +134,18 @@ class MemberLoad:
         """Record a handler's exception. A single one may be the request's fault."""
         if now - self.raised_at < HALF_LIFE_S:
             self.record_failure(started_at, now)
+            self.raised_again_at = now
         self.raised_at = now
         self.waiting_since = now
 
     def record_recall(self, started_at: float, now: float) -> None:
-        """Record a request that waited here in vain, and still has to run on another member."""
+        """Record a request that was queued here, and still has to run on another member."""
         self.latency_s = max(self.latency_s, self.handler.last_latency_s) + now - started_at
         self.updated_at = now
 
-    def is_unwell(self, now: float) -> bool:
+    def is_unhealthy(self, now: float) -> bool:
         """Return whether the member has repeatedly raised, or been much slower than the others."""
-        is_raising = self.penalty_s > 0 and now - self.raised_at < HALF_LIFE_S
-        return is_raising or self.slow_replies >= 2
+        return now - self.raised_again_at < HALF_LIFE_S or self.slow_replies >= 2
 
     def estimate_s(self, now: float) -> float:
         """Return the decayed latency estimate, or 0.0 if the member needs to be measured."""

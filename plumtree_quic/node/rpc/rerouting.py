@@ -39,7 +39,7 @@ RESEND_S = 0.001
 
 
 @attrs.frozen
-class _Place:
+class _QueuedCall:
     """Where a request was queued, and when. It may have started since."""
 
     member: NodeId
@@ -51,7 +51,7 @@ class _Place:
 class _Backlog:
     """The queued requests for one handler, oldest first, and the tasks that watch its members."""
 
-    places: dict[OutgoingRequest, _Place] = attrs.field(factory=dict)
+    calls: dict[OutgoingRequest, _QueuedCall] = attrs.field(factory=dict)
     watches: dict[NodeId, asyncio.Task[None]] = attrs.field(factory=dict)
 
 
@@ -71,14 +71,16 @@ class Rerouter:
         if request is None or request.scope is None:
             return
         backlog = self._backlogs.setdefault(request.handler, _Backlog())
-        backlog.places[request] = _Place(member, message.seq, self._requests.transport.loop.time())
+        backlog.calls[request] = _QueuedCall(
+            member, message.seq, self._requests.transport.loop.time()
+        )
         request.is_queued = True
         self._watch_servers(backlog, request)
 
     def forget(self, request: OutgoingRequest) -> None:
         """Stop looking for a slot for a queued request."""
         request.is_queued = False
-        del self._backlogs[request.handler].places[request]
+        del self._backlogs[request.handler].calls[request]
 
     def close(self) -> None:
         """Stop watching, because the node has stopped."""
@@ -88,7 +90,8 @@ class Rerouter:
 
     def _watch_servers(self, backlog: _Backlog, request: OutgoingRequest) -> None:
         # The member that has the request is included, so that some WATCH is always due for renewal.
-        members = [each for each in self._servers_for(request) if each not in backlog.watches]
+        servers = dict.fromkeys((backlog.calls[request].member, *self._servers_for(request)))
+        members = [each for each in servers if each not in backlog.watches]
         count = min(len(members), MAX_WATCHES - len(backlog.watches))
         for member in self._rng.sample(members, count):
             watch = self._watch(member, request.handler)
@@ -108,7 +111,7 @@ class Rerouter:
                 await asyncio.sleep(resent_in_s)
         finally:
             del backlog.watches[member]
-        for request in {each.scope: each for each in backlog.places}.values():
+        for request in {each.scope: each for each in backlog.calls}.values():
             self._watch_servers(backlog, request)
 
     async def _wait_for_slots(self, member: NodeId, handler: str) -> int:
@@ -127,20 +130,20 @@ class Rerouter:
     def _movable_to(self, member: NodeId, handler: str) -> Iterator[OutgoingRequest]:
         """Yield the newest requests first: they face the longest wait, and have not started."""
         now = self._requests.transport.loop.time()
-        is_avoided = self._balancer.load_of(member, handler).is_unwell(now)
-        for request, place in reversed(self._backlogs[handler].places.items()):
+        is_avoided = self._balancer.load_of(member, handler).is_unhealthy(now)
+        for request, call in reversed(self._backlogs[handler].calls.items()):
             if (
-                place.member != member
-                and not (is_avoided and now - place.since < AVOID_S)
+                call.member != member
+                and not (is_avoided and now - call.since < AVOID_S)
                 and member in self._servers_for(request)
             ):
                 yield request
 
     def _recall(self, request: OutgoingRequest, destination: NodeId) -> float:
         """Ask for a request back, and return the time until it will have been sent again."""
-        place = self._backlogs[request.handler].places[request]
+        call = self._backlogs[request.handler].calls[request]
         self.forget(request)
         request.destination = destination
         transport = self._requests.transport
-        transport.try_send(place.member, Direct(DirectKind.RECALL, place.seq, b""))
-        return transport.rtt_s(place.member) + RESEND_S
+        transport.try_send(call.member, Direct(DirectKind.RECALL, call.seq, b""))
+        return transport.rtt_s(call.member) + RESEND_S

@@ -58,7 +58,8 @@ class Router:
     rng: Random = attrs.field(factory=Random)
     _balancer: Balancer = attrs.field(init=False)
     rerouter: Rerouter = attrs.field(init=False)
-    _gates: dict[str, RetryGate] = attrs.field(factory=dict)
+    # Keyed by the handler name and the scope of the requests.
+    _gates: dict[tuple[str, object], RetryGate] = attrs.field(factory=dict)
     # (handler name, own) -> (the members that serve it, when this cache entry expires).
     _cache: dict[tuple[str, bool], tuple[Sequence[NodeId], float]] = attrs.field(factory=dict)
 
@@ -122,7 +123,7 @@ class Router:
                         continue
                     raise self._no_handler_error(handler, among, own)
                 if any(isinstance(error, HandlerBusy) for error in errors.values()):
-                    gate = self._gates.setdefault(handler, RetryGate())
+                    gate = self._gate_for(request)
                     if not await gate.wait(deadline - GIVE_UP_SHARE * request.timeout_s):
                         raise min(errors.values(), key=_relevance)
                 else:
@@ -204,14 +205,15 @@ class Router:
             load.handler.in_flight -= 1
             if request.is_queued:
                 self.rerouter.forget(request)
-            if self._gates and request.rejection is not RejectReason.BUSY:
-                self._on_progress(request.handler)
+            gate = self._gates and self._gates.get((request.handler, request.scope))
+            if gate and request.rejection is not RejectReason.BUSY:
+                gate.on_progress()
         load.record(now, loop.time())
         return reply
 
-    def _on_progress(self, handler: str) -> None:
-        if (gate := self._gates.get(handler)) is not None:
-            gate.on_progress()
+    def _gate_for(self, request: OutgoingRequest) -> RetryGate:
+        key = request.handler, request.scope
+        return self._gates.setdefault(key, RetryGate(lambda: self._gates.pop(key)))
 
     def close(self) -> None:
         """Wake the requests that wait to retry, and stop moving any. The node has stopped."""

@@ -14,8 +14,8 @@ from plumtree_quic import wire
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.direct import Direct, DirectKind, RejectReason
 from plumtree_quic.messages.link import Feature
-from plumtree_quic.node.rpc.caller_queue import CallerQueue
 from plumtree_quic.node.rpc.jobs import Handler, Job
+from plumtree_quic.node.rpc.shedding import UPLOAD_SHARE, longest_wait_s
 
 if TYPE_CHECKING:
     from plumtree_quic.node.rpc.authorization import Authorization
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("plumtree_quic")
 
-NOTICE_S = 0.005
+REPORT_DELAY_S = 0.005
 """Tell the caller that a request is queued after this long. Moving it sooner would gain nothing."""
 
 
@@ -50,45 +50,50 @@ class Scheduler:
 
     def start_or_queue(self, job: Job) -> None:
         """Start a request that has arrived in full, or queue it."""
-        if self._can_start(job.handler, job.request.origin):
+        handler = job.handler
+        if self._can_start(handler, job.request.origin):
             self._start_delayed(job)
-        else:
-            if not job.handler.waiting.size:
-                job.handler.queued_since = time.monotonic()
-            self.enqueue(job, job.handler.waiting)
+            return
+        now = time.monotonic()
+        if not handler.waiting.size:
+            handler.queued_since = now
+        job.move_to(handler.waiting)
+        # A move repeats the upload of a large request, so it must first have waited for as long.
+        upload_s = now - job.arrived_at
+        delay_s = max(REPORT_DELAY_S, upload_s)
+        job.queue_timer = self._transport.loop.call_later(
+            delay_s, self._report_queued, job, upload_s
+        )
 
     def _can_start(self, handler: Handler, caller: NodeId) -> bool:
         return not self.is_paused and handler.has_slot_for(caller)
 
-    def enqueue(self, job: Job, queue: CallerQueue[Job]) -> None:
-        """Add a request to its handler's `waiting` or `arriving`."""
-        job.move_to(queue)
-        job.queue_timer = self._transport.loop.call_later(NOTICE_S, self._notify_queued, job)
-
-    def _notify_queued(self, job: Job) -> None:
+    def _report_queued(self, job: Job, upload_s: float) -> None:
+        """Let the caller move the request, and reject it in time if no slot becomes free."""
         caller = job.request.origin
-        if not self._can_start(job.handler, caller):
-            job.rtt_s = self._transport.rtt_s(caller)
-            if self._transport.has_feature(caller, Feature.REROUTING):
-                notice = Direct(DirectKind.QUEUED, job.seq, b"")
-                self._transport.try_send(caller, notice)
-        if job.queue is job.handler.waiting:
-            self._shed_when_due(job)
-
-    def _shed_when_due(self, job: Job, now: float = 0.0) -> None:
-        """`now` is the time for which this call was scheduled, since a timer can fire early."""
         loop = self._transport.loop
-        estimate = job.handler.service_times.estimate()
-        due_at = job.deadline - estimate.shed_below_s(job.timeout_s, job.rtt_s)
-        if due_at > max(now, loop.time()):
-            job.queue_timer = loop.call_at(due_at, self._shed_when_due, job, due_at)
-        else:
-            self._shed(job)
+        job.rtt_s = self._transport.rtt_s(caller)
+        sheds_at = job.deadline - job.timeout_s + longest_wait_s(job.timeout_s, job.rtt_s)
+        job.queue_timer = loop.call_at(sheds_at, self._shed, job)
+        has_time_to_move = loop.time() + upload_s < sheds_at
+        if has_time_to_move and self._transport.has_feature(caller, Feature.REROUTING):
+            self._transport.try_send(caller, Direct(DirectKind.QUEUED, job.seq, b""))
+
+    def shed_stale_uploads(self, handler: Handler, caller: NodeId) -> None:
+        """Make way for a caller's new large request. Uploads begin in order, as memory permits."""
+        now = self._transport.loop.time()
+        for job in list(handler.arriving.of(caller)):
+            assert job.transfer is not None
+            if not job.transfer.is_reserved and job.age_s(now) > UPLOAD_SHARE * job.timeout_s:
+                self._shed(job)
 
     def _shed(self, job: Job) -> None:
         caller = job.request.origin
-        extra = {"event": "handler.late", "peer": caller}
-        logger.info("handler %s is overloaded; shedding a request", job.handler.label, extra=extra)
+        logger.info(
+            "handler %s shed a queued request that was unlikely to finish in time",
+            job.handler.label,
+            extra={"event": "handler.late", "peer": caller},
+        )
         knows_shed = self._transport.has_feature(caller, Feature.REROUTING)
         self._reject(job, RejectReason.SHED if knows_shed else RejectReason.BUSY)
 
@@ -102,20 +107,21 @@ class Scheduler:
     def _take_next(self, handler: Handler) -> bool:
         """Start or shed one queued request. Return False if none may start."""
         now = self._transport.loop.time()
-        estimate = handler.service_times.estimate()
+        estimate = handler.history.estimate(now)
         chosen = None
         for job in handler.waiting.in_turn(handler.has_slot_for):
-            if job.deadline - now >= estimate.at_risk_below_s(job.timeout_s, job.rtt_s):
+            waited_s = job.age_s(now)
+            if estimate.is_late(waited_s, job.timeout_s, job.rtt_s):
+                self._shed(job)
+                return True
+            if not estimate.is_at_risk(waited_s, job.timeout_s, job.rtt_s):
                 chosen = job
                 break
             chosen = chosen or job
         if chosen is None:
             return False
-        if chosen.deadline - now < estimate.shed_below_s(chosen.timeout_s, chosen.rtt_s):
-            self._shed(chosen)
-        else:
-            handler.waiting.end_turn(chosen.request.origin)
-            self._start_delayed(chosen)
+        handler.waiting.end_turn(chosen.request.origin)
+        self._start_delayed(chosen)
         return True
 
     def _start_delayed(self, job: Job) -> None:
@@ -126,7 +132,12 @@ class Scheduler:
     def on_recall(self, peer: NodeId, message: Direct) -> None:
         """Reject a request that its caller wants to move, unless it has started."""
         job = self._jobs.get((peer, message.seq))
-        if job is not None and job.queue is not None:
+        if job is None or job.queue is None:
+            return
+        now = self._transport.loop.time()
+        if job.handler.history.estimate(now).is_late(job.age_s(now), job.timeout_s, job.rtt_s):
+            self._shed(job)  # the other member would start it, and waste its slot
+        else:
             self._reject(job, RejectReason.RECALLED)
 
     def on_watch(self, peer: NodeId, message: Direct) -> None:
@@ -139,8 +150,11 @@ class Scheduler:
                 self._report_free_slots(handler)
 
     def _report_free_slots(self, handler: Handler) -> None:
-        free_slots = bytes((min(handler.concurrency - len(handler.running), 255),))
+        free_slots = handler.concurrency - len(handler.running) - handler.arriving.size
+        if free_slots <= 0 or self.is_leaving:
+            return
+        payload = bytes((min(free_slots, 255),))
         for caller in list(handler.watchers):
-            if self._can_start(handler, caller) and not self.is_leaving:
-                reply = Direct(DirectKind.REPLY, handler.watchers.pop(caller), free_slots)
+            if self._can_start(handler, caller):
+                reply = Direct(DirectKind.REPLY, handler.watchers.pop(caller), payload)
                 self._transport.try_send(caller, reply, unless_full=True)

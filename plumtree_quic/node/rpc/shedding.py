@@ -1,8 +1,8 @@
 """Load shedding: decides which of a busy handler's queued requests are still worth starting.
 
 Under overload, a plain FIFO queue grows until every request starts just before its deadline, so
-the handler is always busy and answers nobody. A queued request therefore passes through three
-stages, depending on how long the handler's recent calls took:
+the handler is always busy and answers nobody. When a slot becomes free, each queued request is
+therefore in one of three states, depending on how long the handler's recent calls took:
 
 1. It has ample time, and is started in order.
 2. It is at risk, and is started only if no request with ample time is waiting.
@@ -12,6 +12,7 @@ A request that finds a free slot is never shed, so an estimate that is too high 
 """
 
 from collections import deque
+from math import inf
 
 import attrs
 
@@ -24,33 +25,54 @@ HEADROOM = 2
 MARGIN_SHARE = 0.01
 # No request is shed within this share of its timeout, in which it can move to another member.
 GRACE_SHARE = 0.1
+# A large request yields to newer ones if its upload has not begun within this share of its timeout.
+UPLOAD_SHARE = 0.5
+
+
+def longest_wait_s(timeout_s: float, rtt_s: float, call_s: float = 0.0) -> float:
+    """Return how long a request can be queued and still be answered by a call of `call_s`."""
+    return max((1 - MARGIN_SHARE) * timeout_s - rtt_s - call_s, GRACE_SHARE * timeout_s)
 
 
 @attrs.frozen
 class Estimate:
-    """How long a handler's next call will take. Each limit is a request's remaining time."""
+    """How long a handler's next call will take, and after how long its callers cancel."""
 
-    median_s: float
+    typical_s: float
     p90_s: float
+    canceled_after_s: float
 
-    def at_risk_below_s(self, timeout_s: float, rtt_s: float) -> float:
-        """Return the limit of stage 1. It lasts at least half the time that a request can spare."""
-        ample_s = min(HEADROOM * self.p90_s, (timeout_s + self.median_s) / 2)
-        return ample_s + rtt_s + MARGIN_SHARE * timeout_s
+    def is_at_risk(self, waited_s: float, timeout_s: float, rtt_s: float) -> bool:
+        """Return whether a request should yield to those that have more time."""
+        timeout_s = min(timeout_s, self.canceled_after_s)
+        # Slow outliers must not put every request at risk, or none would have priority.
+        call_s = min(HEADROOM * self.p90_s, (timeout_s + self.typical_s) / 2)
+        return waited_s > longest_wait_s(timeout_s, rtt_s, call_s)
 
-    def shed_below_s(self, timeout_s: float, rtt_s: float) -> float:
-        """Return the limit of stage 2."""
-        needed_s = self.median_s + rtt_s + MARGIN_SHARE * timeout_s
-        return min(needed_s, (1 - GRACE_SHARE) * timeout_s)
+    def is_late(self, waited_s: float, timeout_s: float, rtt_s: float) -> bool:
+        """Return whether a request should be shed."""
+        return waited_s > longest_wait_s(timeout_s, rtt_s, self.typical_s)
 
 
-class ServiceTimes(deque[float]):
-    """The seconds for which a handler's latest calls held their slots."""
+@attrs.define(eq=False, repr=False)
+class CallHistory:
+    """A handler's recent calls. `durations` are the seconds for which they held their slots."""
 
-    def __init__(self) -> None:
-        super().__init__(maxlen=SAMPLES)
+    durations: deque[float] = attrs.field(factory=lambda: deque(maxlen=SAMPLES))
+    _canceled_after_s: float = inf
+    _canceled_at: float = 0.0
 
-    def estimate(self) -> Estimate:
+    def record_cancel(self, after_s: float, now: float) -> None:
+        """Note that a caller gave up before its deadline, as it does under `asyncio.timeout`."""
+        self._canceled_after_s = after_s
+        self._canceled_at = now
+
+    def estimate(self, now: float) -> Estimate:
         """Return the current estimate, which is zero until a call has ended."""
-        ordered = sorted(self) or [0.0]
-        return Estimate(ordered[(len(ordered) - 1) // 2], ordered[len(ordered) * 9 // 10])
+        durations = self.durations or [0.0]
+        ordered = sorted(durations)
+        # The latest call shows at once that a handler has recovered, or has warmed its cache.
+        typical_s = min(ordered[len(ordered) // 2], durations[-1])
+        is_canceling = now - self._canceled_at < self._canceled_after_s
+        canceled_after_s = self._canceled_after_s if is_canceling else inf
+        return Estimate(typical_s, ordered[len(ordered) * 9 // 10], canceled_after_s)

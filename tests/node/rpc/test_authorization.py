@@ -180,6 +180,6 @@ async def test_queued_request_moves_only_where_both_policies_allow_it(pki):
         await until(lambda: len(watchers) == 2)
         first_watches = set(watchers.items())
         await until(lambda: not first_watches & watchers.items())  # both were renewed
-        assert billing.stats()["requests_refused"] == 0
+        assert billing.stats()["requests_moved"] == 0
         release.set()
     assert stolen == served == []

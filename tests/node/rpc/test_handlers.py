@@ -50,7 +50,7 @@ class FakeTransport:
 
     def receive_large(self, _peer, _is_reply, seq, _size):
         self.arriving[seq] = asyncio.get_running_loop().create_future()
-        return SimpleNamespace(payload=self.arriving[seq], seq=seq)
+        return SimpleNamespace(payload=self.arriving[seq], seq=seq, is_reserved=True)
 
     def release(self, transfer):
         self.released.append(transfer.seq)

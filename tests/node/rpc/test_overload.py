@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from benchmarks.overload import Workload, exponential, measure
-from plumtree_quic import HandlerBusy, NodeClosed, TimedOut
+from plumtree_quic import HandlerBusy, NodeClosed, PlumtreeConfig, TimedOut
 from plumtree_quic.node.rpc import handlers
 from plumtree_quic.testing import cluster, run_in_virtual_time
 
@@ -21,6 +21,8 @@ WORKLOADS = {
     "threads": Workload(1.0, exponential, is_cancelable=False),
     "cache misses": Workload(1.0, mostly_quick, is_cancelable=False),
     "most of the timeout": Workload(6.0, lambda rng: rng.uniform(0.7, 1.3), is_cancelable=False),
+    "callers cancel": Workload(0.5, cancel_after_s=3),
+    "nearly all of the timeout": Workload(9.0),
     "one slot": Workload(1.0, servers=1, concurrency=1),
 }
 
@@ -33,6 +35,24 @@ def test_handler_answers_at_70_percent_of_its_capacity_under_twice_that_load(nam
 def test_handler_keeps_answering_while_its_queue_is_full(monkeypatch):
     monkeypatch.setattr(handlers, "MAX_WAITING", 10)
     assert run_in_virtual_time(measure(Workload(2.0), 2.0, calls=60), seed=1) >= 0.7
+
+
+def test_handler_keeps_answering_large_requests_that_wait_for_memory():
+    async def main():
+        async with cluster(2, config=PlumtreeConfig.lan(max_message_size=200_000)) as net:
+            caller, server = net
+            server.handler("work", lambda _: asyncio.sleep(0.5, b""), concurrency=1)
+            await net.converged()
+            calls = []
+            with net.delay(0.1, caller):
+                for _ in range(160):
+                    call = caller.request_any(bytes(200_000), handler="work")
+                    calls.append(asyncio.create_task(call))
+                    await asyncio.sleep(0.25)
+                outcomes = await asyncio.gather(*calls, return_exceptions=True)
+            assert outcomes[60:140].count(b"") >= 0.7 * 40
+
+    run_in_virtual_time(main(), seed=1)
 
 
 def with_handler(test, concurrency=1):
@@ -126,6 +146,15 @@ def test_overloaded_handler_adapts_when_its_speed_changes(before_s, after_s):
     with_handler(test, concurrency=2)
 
 
+def test_slow_calls_in_the_past_do_not_shed_a_burst_of_quick_ones():
+    async def test(ask, started):
+        for _ in range(5):
+            await ask(5)
+        assert set(await asyncio.gather(*(ask(0.6, timeout=5) for _ in range(6)))) == {"answered"}
+
+    with_handler(test)
+
+
 def test_nothing_is_shed_once_the_overload_has_ended():
     async def test(ask, started):
         overload = [ask(0.5, after_s=number / 4) for number in range(120)]
@@ -137,7 +166,7 @@ def test_nothing_is_shed_once_the_overload_has_ended():
     with_handler(test)
 
 
-def test_request_that_a_slow_member_sheds_fails_over_to_a_faster_busy_one():
+def test_request_that_a_slow_member_sheds_fails_over_to_one_that_may_be_faster():
     async def main():
         async with cluster(4) as net:
             caller, other, slow, fast = net
@@ -149,13 +178,13 @@ def test_request_that_a_slow_member_sheds_fails_over_to_a_faster_busy_one():
             for server in (slow, fast):
                 server.handler("work", work, concurrency=1)
             await net.converged()
-            await other.request(slow.id, b"20", 60, handler="work")
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(other.request(slow.id, b"20", 60, handler="work"))
-                tasks.create_task(other.request(fast.id, b"4", 60, handler="work"))
+                tasks.create_task(other.request(slow.id, b"6", 60, handler="work"))
+                tasks.create_task(other.request(fast.id, b"7", 60, handler="work"))
                 await asyncio.sleep(0.1)
-                calls = [caller.request_any_reply(b"0.1", handler="work") for _ in range(6)]
-                assert {reply.origin for reply in await asyncio.gather(*calls)} == {fast.id}
+                await asyncio.gather(
+                    *(caller.request_any(b"0.1", handler="work") for _ in range(6))
+                )
                 assert slow.stats()["requests_refused"]
 
     run_in_virtual_time(main(), seed=1)
@@ -204,5 +233,48 @@ def test_requests_that_wait_to_retry_end_when_their_node_stops(monkeypatch):
             await caller.shutdown()
             async with asyncio.timeout(1):
                 assert {type(each) for each in (await outcomes)[2:]} == {NodeClosed}
+
+    run_in_virtual_time(main(), seed=1)
+
+
+def test_waiting_requests_fill_the_slots_once_other_requests_have_left_the_queue(monkeypatch):
+    monkeypatch.setattr(handlers, "MAX_WAITING", 4)
+
+    async def main():
+        async with cluster(2) as net:
+            caller, server = net
+            server.handler(
+                "work", lambda each: asyncio.sleep(int(each.payload), b""), concurrency=40
+            )
+            await net.converged()
+            direct = (caller.request(server.id, b"1", handler="work") for _ in range(44))
+            routed = (caller.request_any(b"5", handler="work") for _ in range(36))
+            await asyncio.gather(*direct, *routed)
+
+    run_in_virtual_time(main(), seed=1)
+
+
+def test_retries_at_a_full_member_do_not_delay_those_at_another(monkeypatch):
+    monkeypatch.setattr(handlers, "MAX_WAITING", 2)
+
+    async def main():
+        async with cluster(3) as net:
+            caller, stuck, quick = net
+            stuck.handler("work", lambda _: asyncio.sleep(60, b""), concurrency=1)
+            quick.handler("work", lambda _: asyncio.sleep(0.1, b""), concurrency=1)
+            await net.converged()
+
+            def ask(server):
+                return asyncio.create_task(
+                    caller.request_any(b"", handler="work", among=[server.id])
+                )
+
+            answered = asyncio.gather(*(ask(quick) for _ in range(50)))
+            rejected = []
+            while not answered.done():
+                rejected.append(ask(stuck))
+                await asyncio.sleep(0.03)
+            await asyncio.gather(*rejected, return_exceptions=True)
+            assert answered.result() == [b""] * 50
 
     run_in_virtual_time(main(), seed=1)

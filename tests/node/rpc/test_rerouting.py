@@ -84,7 +84,7 @@ def test_request_finds_the_only_member_that_another_caller_leaves_free(padding):
             origin, waited_s = await shop.ask(padding=padding)
             assert origin == free.id
             assert waited_s < 0.2
-        assert sum(server.stats()["requests_refused"] for server in busy)
+        assert sum(server.stats()["requests_moved"] for server in busy)
         for server in shop.servers:  # a move is not a failure
             assert not any(server._lifecycle.rpc.handlers.stats_by_name()["work"].failed.values())
 
@@ -104,11 +104,15 @@ def test_queued_requests_all_move_to_the_member_that_becomes_free(first_free):
     with_shop(test)
 
 
-def test_queued_requests_move_to_a_member_that_joins():
+@pytest.mark.parametrize("is_draining", [False, True])
+def test_queued_requests_move_to_a_member_that_joins(is_draining):
     async def test(shop):
         await shop.occupy(shop.servers[0], 600)
         calls = asyncio.gather(*(shop.ask(1) for _ in range(5)))
-        await asyncio.sleep(1.5)
+        await asyncio.sleep(0.1)
+        if is_draining:
+            shop.tasks.append(asyncio.create_task(shop.servers[0].drain()))
+        await asyncio.sleep(2.5)
         async with shop.net.node("new") as new:
             new.handler("work", shop.work)
             assert {origin for origin, _ in await calls} == {new.id}
@@ -167,6 +171,29 @@ def test_member_that_keeps_raising_does_not_empty_a_short_queue():
     with_shop(test, servers=1)
 
 
+def test_one_timeout_and_one_exception_do_not_make_a_member_unhealthy():
+    async def test(shop):
+        busy, free = shop.servers
+        for payload in (b"5", b"not a number"):
+            with pytest.raises(TimeoutError):
+                await shop.caller.request_any(payload, handler="work", among=[free.id], timeout=0.1)
+        await shop.occupy(busy, 600)
+        assert (await shop.ask(timeout=0.5))[0] == free.id
+
+    with_shop(test)
+
+
+def test_large_request_is_not_uploaded_again_to_save_a_shorter_wait():
+    async def test(shop):
+        with shop.net.delay(0.1, shop.caller):
+            for server in shop.servers:
+                await shop.caller.request(server.id, b"0", handler="work")
+            await asyncio.gather(*(shop.ask(0.1, bytes(300_000)) for _ in range(5)))
+        assert [server.stats()["requests_moved"] for server in shop.servers] == [0, 0]
+
+    with_shop(test)
+
+
 def test_draining_member_offers_no_slots():
     async def test(shop):
         busy, draining = shop.servers
@@ -177,7 +204,7 @@ def test_draining_member_offers_no_slots():
         queued = busy.stats()["handlers_waiting"]
         await draining.leave()
         assert Counter(origin for origin, _ in await calls)[busy.id] == queued > 0
-        assert busy.stats()["requests_refused"] == 0
+        assert busy.stats()["requests_moved"] == 0
 
     with_shop(test)
 
@@ -195,7 +222,7 @@ def test_handler_runs_at_most_once_while_moves_race_with_starts():
         with shop.net.delay(0.02, shop.caller):
             await asyncio.gather(*map(ask, range(400)))
         assert shop.runs == Counter(map(str, range(400)))
-        assert sum(server.stats()["requests_refused"] for server in shop.servers) > 20
+        assert sum(server.stats()["requests_moved"] for server in shop.servers) > 20
 
     with_shop(test, servers=3)
 
