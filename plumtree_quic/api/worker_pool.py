@@ -60,11 +60,14 @@ class WorkerPool(Generic[_T]):
             await self.finished.wait()
 
     def _on_done(self, task: asyncio.Task[bool]) -> None:
-        is_handled = not task.cancelled()
-        if is_handled and (error := task.exception()) is not None:
-            logger.error("a subscriber task crashed", exc_info=error, extra={"event": "node.error"})
-        elif is_handled:
+        try:
             is_handled = task.result()
+        except asyncio.CancelledError:
+            # Retrieving it also removes it from the task, to which its traceback refers.
+            is_handled = False
+        except BaseException:
+            is_handled = True
+            logger.exception("a subscriber task crashed", extra={"event": "node.error"})
         self._finish(self.tasks.pop(task), is_handled)
         self.finished.wake()
         self.wake()

@@ -2,6 +2,12 @@
 
 An `async def` runs on the node's event loop. Any other function runs in a thread, and if it returns
 an awaitable (as a decorated `async def` does), that is awaited on the loop.
+
+An exception refers to the frame that raised it, with its local variables, and through `f_back` to
+the frames of all callers. On Python 3.12, those include the awaiting coroutines and the event
+loop's own frames, which refer to the task. So a caller must delete its references to the exception
+before it returns, and must not leave it in the task. Otherwise they form a cycle, and the failed
+call's objects stay in memory until the next full garbage collection.
 """
 
 import contextlib

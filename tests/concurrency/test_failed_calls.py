@@ -20,7 +20,7 @@ from plumtree_quic.api import retries
 from plumtree_quic.concurrency.threads import finish_in_thread
 from plumtree_quic.typed import typed
 from tests.node.test_arguments import options
-from tests.rigs import nodes
+from tests.rigs import inside, nodes
 from tests.rigs.clients import serving
 from tests.rigs.garbage import without_collector
 from tests.rigs.waiting import until
@@ -171,6 +171,20 @@ async def test_retry_that_a_shutdown_interrupts(images, pki, monkeypatch, style)
         await until(lambda: node.stats()["calls_retried"])
     await freed(images, 1)
     assert ", in resize\n" in images.log.getvalue()
+
+
+@pytest.mark.parametrize("style", ["def", "async"])
+async def test_task_that_is_canceled_while_it_waits_to_retry(images, pki, monkeypatch, style):
+    monkeypatch.setattr(retries, "INITIAL_DELAY_S", 3_600)
+    async with nodes.node(pki, "a") as node:
+        node.subscriber("images", failing(images, style), group="g", retries=1)
+        await node.broadcast(b"1", "images")
+        await until(lambda: node.stats()["calls_retried"])
+        (group,) = node._lifecycle.groups
+        group.pool.is_stopped = True  # or the replica would take the message again
+        group.cancel_calls(())
+        await freed(images, 1)
+        inside.abort(node)
 
 
 @pytest.mark.parametrize("style", ["def", "async"])
