@@ -54,6 +54,8 @@ class CertPath:
     @functools.cached_property
     def problem(self) -> str:
         """Why the path to the anchor is invalid regardless of its dates, or ""."""
+        if len(self.to_anchor[1:-1]) > MAX_PATH_INTERMEDIATES:
+            return "certificate chain too long"  # It combines the intermediates of several chains.
         return self._validate(self.to_anchor)
 
     @functools.cached_property
@@ -96,6 +98,8 @@ class _Rank(NamedTuple):
 
     def overrides(self, other: "_Rank") -> bool:
         """Whether a path of this rank may be used although one of rank `other` is revoked."""
+        if other.follows_file and not self.follows_file:
+            return False
         is_current = self.has_begun and len(self.expiries) == 1
         return self >= other and (is_current or other.has_begun)
 
@@ -231,7 +235,8 @@ def _may_follow(path: Certificates, ca: x509.Certificate, index: IssuerIndex) ->
     if ca in index.anchors:
         return True
     if index.anchors.isdisjoint(path[1:]):
-        return len(path) <= MAX_PATH_INTERMEDIATES
+        # Too long a path is invalid, but can still reveal that a CA on it is revoked.
+        return len(path) <= 2 * MAX_PATH_INTERMEDIATES
     # Above an anchor, only the CAs in the file matter. A peer could simply omit any other.
     return bool(index.versions_in_file(ca))
 

@@ -38,6 +38,10 @@ class KnownVersions:
             if len(path.to_anchor) > 2 and not path.problem:
                 for ca, issuer in pairwise(path.to_anchor[1:]):
                     self._add(ca, ca_id(issuer))
+                # A CA's subordinates must not evict its versions.
+                for each in map(ca_id, path.certificates[1:]):
+                    if each in self._versions:
+                        self._versions[each] = self._versions.pop(each)
 
     def _add(self, ca: x509.Certificate, issuer: CaId) -> None:
         versions = self._versions.pop(ca_id(ca), {})

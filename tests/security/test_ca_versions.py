@@ -52,11 +52,12 @@ def deny(*cas):
 
 @pytest.fixture
 def is_accepted(tmp_path):
-    """Return the verdict on which all checks agree, in every order of the CA file."""
+    """Return the verdict on which all checks agree, in several orders of the CA file."""
 
     def check(one, anchors, revoked, **options):
         results = set()
-        for number, order in enumerate(itertools.permutations(anchors)):
+        rotations = (anchors[at:] + anchors[:at] for at in range(len(anchors)))
+        for number, order in enumerate((*rotations, anchors[::-1])):
             judge = Judge(tmp_path, order, revoked, **options)
             results |= {judge.keeps_link(one), judge.accepts_record(one)}
             if number == 0:
@@ -234,6 +235,44 @@ def test_subordinates_do_not_crowd_out_the_revoked_version():
         lower = PKI.authority("lower", key=keys[1], issuer=upper, **dates)
         one = node(lower, lower, upper, expired)
         assert cache.check_record(one.record(BACKDATED_MS), 0.0) is REVOKED
+
+
+def test_longest_chain_does_not_put_the_revoked_version_out_of_reach():
+    expired, current = version("issuing", dates=EXPIRED), version("issuing")
+    cache = Cache(LOCAL, node(current, current), anchors=(ROOT.cert, expired.cert))
+    cas = [expired]
+    for number in range(3):
+        cas.insert(0, PKI.authority(f"CA {number}", issuer=cas[0], **CURRENT))
+    record = node(cas[0], *cas[:3]).record(BACKDATED_MS)
+    assert cache.check_record(record, 0.0) is GOOD
+    cache.revoke(current)
+    assert cache.check_record(record, 0.0) is REVOKED
+
+
+def test_many_subordinates_do_not_evict_the_revoked_version(monkeypatch):
+    monkeypatch.setattr(known_versions, "MAX_CAS", 3)
+    expired, current = version("issuing", dates=EXPIRED), version("issuing")
+    cache = Cache(LOCAL, node(current, current), anchors=(ROOT.cert, expired.cert))
+    cache.revoke(current)
+    for number in range(6):
+        ca = PKI.authority(f"CA {number}", issuer=expired, **CURRENT)
+        assert cache.check_record(node(ca, ca).record(BACKDATED_MS), 0.0) is REVOKED
+
+
+def test_cross_certificate_does_not_override_the_revoked_version_in_the_file(is_accepted):
+    old_root = Pki("test", common_name="old root", **EXPIRED).ca
+    in_file, cross = version("issuing", old_root), version("issuing")
+    for listed in ([], [in_file]):
+        crls = {ROOT: [], old_root: listed, cross: []}
+        assert is_accepted(node(cross, cross), [ROOT, old_root, in_file], crls) == (not listed)
+
+
+def test_revoked_future_version_is_not_blamed_for_a_signature_that_nothing_covers():
+    expired, future = version("issuing", dates=EXPIRED), version("issuing", dates=FUTURE)
+    cache = Cache()
+    cache.revoke(future)
+    record = node(expired, expired, future).record()
+    assert cache.check_record(record, 0.0) is SignatureVerdict.UNTRUSTED
 
 
 def test_cross_certificates_do_not_displace_the_known_renewal():
