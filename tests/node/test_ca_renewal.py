@@ -64,8 +64,11 @@ async def test_history_of_a_departed_node_outlasts_the_revocation_of_the_old_ver
     async with running(site.node("a", site.old), site.node("b", site.old, store=store)) as (a, b):
         await assert_delivered(a, b.subscribe())
     site.revoke(site.old)
-    async with site.node("b", site.issuing(not_before=utc()), store=store) as b:
-        assert [each.payload for each in await collect(b.subscribe(since=0), 1)] == [b"news"]
+    # Afterwards, the store knows the renewal even if the node's own chain does not have it.
+    for ca in (site.issuing(not_before=utc()), site.unrelated()):
+        site.leaves.clear()
+        async with site.node("b", ca, store=store) as b:
+            assert [each.payload for each in await collect(b.subscribe(since=0), 1)] == [b"news"]
 
 
 @one_engine
