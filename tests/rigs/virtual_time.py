@@ -1,7 +1,11 @@
 """Runs a coroutine on an event loop whose clock jumps to the next timer instead of waiting."""
 
 import asyncio
+import contextvars
 import selectors
+from functools import partial
+
+from plumtree_quic.driver.driver import Driver, make_driver
 
 # The date at which `run_in_virtual_time` starts in this project's tests (June 2025).
 START_TIME = 1_750_000_000.0
@@ -30,5 +34,8 @@ class _Loop(asyncio.SelectorEventLoop):
 
 def run(coroutine):
     """Like `asyncio.run`. `coroutine` must not use threads or sockets."""
+    context = contextvars.copy_context()
+    # With any factory but the default one, a node starts without a thread.
+    context.run(make_driver.set, partial(Driver))
     with asyncio.Runner(loop_factory=_Loop) as runner:
-        return runner.run(coroutine)
+        return runner.run(coroutine, context=context)

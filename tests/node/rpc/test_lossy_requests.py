@@ -5,7 +5,6 @@ Two nodes run in virtual time on an in-memory network. Runs with the same seed a
 
 import asyncio
 from collections import Counter
-from random import Random
 
 import pytest
 
@@ -13,49 +12,11 @@ from plumtree_quic import LinkError, TimedOut
 from plumtree_quic.node import instance
 from tests.rigs import inside
 from tests.rigs.marks import rest_slow
+from tests.rigs.memory_network import Network
 from tests.rigs.nodes import node
 from tests.rigs.virtual_time import run
 
 REQUESTS = 40
-
-
-class Network:
-    """Replaces `UdpSocket`. `fault_rate` is the probability of both loss and duplication."""
-
-    def __init__(self, seed):
-        self.rng, self.fault_rate = Random(seed), 0.0
-        self.sockets = {}
-
-    def bind(self, host, _port, on_datagrams):
-        address = (host, 10_000 + len(self.sockets))
-        self.sockets[address] = Socket(self, address, on_datagrams)
-        return self.sockets[address]
-
-    def carry(self, data, source, to):
-        copies = Random.choices(
-            self.rng, (0, 1, 2), (self.fault_rate, 1 - 2 * self.fault_rate, self.fault_rate)
-        )[0]
-        for _ in range(copies):
-            delay_s = self.rng.uniform(0.001, 0.001 + 0.2 * self.fault_rate)
-            asyncio.get_running_loop().call_later(delay_s, self.sockets[to].receive, data, source)
-
-
-class Socket:
-    is_loopback = True
-    dropped = 0
-
-    def __init__(self, network, address, on_datagrams):
-        self.network, self.address, self.on_datagrams = network, address, on_datagrams
-
-    def send(self, datagrams):
-        for data, to in datagrams:
-            self.network.carry(data, self.address, to)
-
-    def receive(self, data, source):
-        self.on_datagrams([(data, source)])
-
-    def close(self):
-        self.on_datagrams = len
 
 
 @pytest.mark.parametrize("seed", rest_slow(range(10), quick=2))
