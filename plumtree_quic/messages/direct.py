@@ -45,6 +45,15 @@ class DirectKind(IntEnum):
     """Has the form of a CALL, but runs nothing. It gets a REPLY once the handler has free slots."""
     RECALL = 15
     """Asks the receiver to reject the CALL with this `seq`, unless its handler has started."""
+    CLOSE_REQUEST = 16
+    """Asks to close the link. The sender has no pending request, and holds new ones.
+
+    Kinds 16 to 18 require `Feature.CLOSE_HANDSHAKE`.
+    """
+    CLOSE_ACCEPT = 17
+    """Agrees to a CLOSE_REQUEST: no more requests or messages follow on this link."""
+    CLOSE_REFUSE = 18
+    """Rejects a CLOSE_REQUEST, because the sender still uses the link."""
 
 
 class RejectReason(IntEnum):

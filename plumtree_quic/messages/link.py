@@ -35,6 +35,8 @@ class Feature(IntFlag):
     """The node acknowledges `DirectKind.GOAWAY`. Since release 0.3.0."""
     TRACES = 32
     """The node accepts a trace context in a call. Since release 0.4.0."""
+    CLOSE_HANDSHAKE = 64
+    """The node answers `DirectKind.CLOSE_REQUEST`. Since release 0.5.0."""
     REROUTING = 128
     """The node understands QUEUED, WATCH, RECALL and their rejections. Since release 0.5.0."""
 

@@ -53,6 +53,8 @@ class LinkProtocol(Protocol):
     @property
     def features(self) -> int: ...
     @property
+    def wanted_by_peer(self) -> bool: ...
+    @property
     def engine(self) -> EngineProtocol: ...
     @property
     def last_ack_at(self) -> float: ...
@@ -185,6 +187,13 @@ class LinkDown:
 
 
 @attrs.frozen
+class LinkUnwanted:
+    """Neither side wants the link to `peer`. The driver closes it."""
+
+    peer: NodeId
+
+
+@attrs.frozen
 class DialFailed:
     """An outgoing connection attempt failed.
 
@@ -254,6 +263,7 @@ Event = (
     LinkUp
     | LinkReplaced
     | LinkDown
+    | LinkUnwanted
     | DialFailed
     | FrameReceived
     | DatagramReceived

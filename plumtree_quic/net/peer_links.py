@@ -169,13 +169,7 @@ class PeerLinks:
         self._dirty[link] = None
         assert link.hello is not None
         self._emit(LinkReplaced(link, link.peer, link.hello))
-        self._emit_held_events(link)
-        self._on_link_up(link, now)
-        is_wanted = self._is_wanted(link.peer)
-        if is_wanted != link.advertised_wanted:
-            # `is_wanted` changed after this link's Hello was sent, and the peer was told only on
-            # the old link. Repeat the update on the new link.
-            link.send_wanted(is_wanted)
+        self._activate(link, now)
         if group.candidates:
             link.check_liveness(now)
 
@@ -196,12 +190,24 @@ class PeerLinks:
         # Reported as a local close, whichever side closed it: this node chose another link.
         self._emit(LinkDown(old_link, link.peer, old_link.close_code, old_link.close_reason, False))
         self._emit_link_up(link, now)
+        if group.candidates:
+            link.check_liveness(now)
+            self._dirty[link] = None
 
     def _emit_link_up(self, link: Link, now: float) -> None:
         assert link.hello is not None
         self._emit(LinkUp(link, link.peer, link.hello, link.address if link.dialed else None))
+        self._activate(link, now)
+
+    def _activate(self, link: Link, now: float) -> None:
         self._emit_held_events(link)
         self._on_link_up(link, now)
+        is_wanted = self._is_wanted(link.peer)
+        if is_wanted != link.advertised_wanted:
+            # `is_wanted` changed after this link's Hello was sent, and only an active link gets
+            # such updates.
+            link.send_wanted(is_wanted)
+            self._dirty[link] = None
 
     def _emit_held_events(self, link: Link) -> None:
         link.announced = True

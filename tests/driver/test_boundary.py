@@ -19,7 +19,7 @@ UNTYPED = "<untyped>"  # how the survey ends a path that it cannot follow
 
 PACKAGES = ("plumtree_quic.node", "plumtree_quic.admin")
 MAX_PATHS = 40
-MAX_OPERATIONS = 104
+MAX_OPERATIONS = 107
 MAX_DEPTH = 2
 INTERNALS = ("core", "endpoint", "admission", "signer", "keys", "dialer", "persistence")
 

@@ -277,6 +277,20 @@ def test_releasing_a_pending_dial_cancels_it_without_events():
     assert a.tables() == EMPTY
 
 
+def test_releasing_a_dial_that_is_up_at_the_peer_keeps_the_link():
+    net = Net()
+    a, b = net.pair()
+    a.want(b)
+    b.endpoint.maintain_link(a.id, [("192.0.2.1", 1)], net.now)
+    assert net.until(lambda: b.ups, 1.0, step_s=0.001)
+    assert not a.ups
+    a.endpoint.release_link(b.id, net.now)
+    a.pump()
+    net.run(1.0)
+    assert a.downs == b.downs == []
+    assert not b.link(a).wanted_by_peer
+
+
 def test_maintain_link_without_an_address_waits_for_one():
     net = Net()
     a, b = net.pair()
@@ -343,7 +357,8 @@ def test_dial_that_raises_is_retried():
     assert len(a.ups) == 1
 
 
-def test_closing_duplicate_links_emits_one_link_down():
+def test_duplicate_link_takes_over_from_an_unwanted_link_and_then_closes_too():
+    """The peer may already be sending requests on it."""
     net = Net()
     a, b = net.linked()
     a.want(b)
@@ -353,7 +368,7 @@ def test_closing_duplicate_links_emits_one_link_down():
     a.endpoint.release_link(b.id, net.now)
     a.pump()
     net.run(3.0)
-    assert len(a.downs) == len(a.ups) == 1
+    assert len(a.downs) == len(a.ups) == 2
     assert a.open_links() == b.open_links() == []
 
 

@@ -20,10 +20,11 @@ from plumtree_quic.net.interface import (
     FrameReceived,
     LinkDown,
     LinkReplaced,
+    LinkUnwanted,
     LinkUp,
     SecurityEvent,
 )
-from plumtree_quic.net.link import LinkState
+from plumtree_quic.net.link import CloseCode, LinkState
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.credentials import QuicConfig
 from plumtree_quic.wire import build_record
@@ -120,15 +121,24 @@ class Node:
         if not self.up:
             return
         now = self.net.now
-        self.events += self.endpoint.poll()
+        self._poll()
         for data, address in self.endpoint.transmit(now):
             self.net.carry(self, data, address)
-        self.events += self.endpoint.poll()
+        self._poll()
         due = self.endpoint.next_deadline()
         if due < self.timer_at:
             self.timer_at = due
             # A real timer fires slightly late, and aioquic's loss timer relies on that.
             self.net.at(max(due, now) + 1e-6, self._fire, due)
+
+    def _poll(self):
+        """Collect events. Close unwanted links at once, as a driver does with older peers."""
+        for event in self.endpoint.poll():
+            if not isinstance(event, LinkUnwanted):
+                self.events.append(event)
+            elif (link := self.endpoint.link(event.peer)) is not None:
+                link.close(CloseCode.GOING_AWAY, "not wanted", self.net.now)
+                self.net.at(self.net.now, self.pump)
 
     def _fire(self, due):
         if not self.up or self.timer_at != due:

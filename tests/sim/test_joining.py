@@ -277,8 +277,9 @@ def test_shed_joiner_is_redirected_to_at_most_16_addresses(monkeypatch, sent):
     assert set(busy.busy_addresses) <= converged
     assert seed.core.links_shed == 1
     # The link is closed at both ends without causing a suspicion.
-    assert seed.id not in late.links
-    assert late.id not in seed.links
+    assert cluster.run(
+        0.3, lambda: seed.id not in late.links and late.id not in seed.links, poll_s=0.001
+    )
     # The seed gossips the joiner's record, so its future neighbors dial it.
     assert cluster.run(15.0, cluster.views_agree)
     assert member_events(cluster, MemberSuspected, MemberFailed) == []

@@ -58,11 +58,16 @@ class DirectMessages:
         await self._transport.connect(target)
         # The policy may have changed while waiting.
         self._authorization.check_may_serve(target, DELEGATE)
-        return self._transport.send(target, kind, payload)
+        seq = self._transport.send(target, kind, payload)
+        if kind is DirectKind.MESSAGE:
+            # No reply is pending, but the link stays open for a while after its last use.
+            self._transport.lease_link(target).pending_requests -= 1
+        return seq
 
     async def request(self, target: NodeId, payload: bytes) -> bytes:
         """Send a request and return its reply. See `Node.request` for errors."""
         seq = await self.send(target, DirectKind.REQUEST, payload)
+        lease = self._transport.lease_link(target)
         future: Response = self._transport.loop.create_future()
         self._pending[target, seq] = future, inf  # `Node.request` applies the timeout
         self._pending.timer.add(inf)
@@ -71,6 +76,7 @@ class DirectMessages:
             reply = await future
         finally:
             del self._pending[target, seq]
+            lease.pending_requests -= 1
             self._pending.delegate_requests.remove((target, seq))
         assert reply is not None
         if reply.kind is DirectKind.REPLY:

@@ -7,7 +7,6 @@ The transport assigns sequence numbers, and makes senders wait while a link's se
 
 import asyncio
 import contextlib
-import time
 from collections.abc import Awaitable, Callable, Collection
 
 import attrs
@@ -82,7 +81,7 @@ class RpcTransport:
         if target == self._state.node_id:
             return _LOOPBACK
         members = self._state.driver().members
-        link = self.channel.link(target)
+        link = None if target in self.channel.held else self.channel.link(target)
         if link is None or link.send_capacity(_DIRECT_LANE) <= 0:
             return None
         member = members.get(member_key(target))
@@ -95,10 +94,16 @@ class RpcTransport:
             LinkError: `target` is unknown, has failed or left, or could not be reached in time.
             NodeClosed: the node is not running.
         """
-        self._check_not_gone(target)
-        if target != self._state.node_id and self.channel.link(target) is None:
-            await self._dial(target)
-        await self.wait_writable(target)
+        while True:
+            self._check_not_gone(target)
+            if target in self.channel.held:
+                await self.channel.wait_while_closing(target)
+                continue
+            if target != self._state.node_id and self.channel.link(target) is None:
+                await self._dial(target)
+            await self.wait_writable(target)
+            if target not in self.channel.held:
+                return
 
     def _member(self, target: NodeId) -> MemberInfo | None:
         return self._state.driver().members.get(member_key(target))
@@ -166,15 +171,14 @@ class RpcTransport:
         return NO_LINK_RTT_S if link is None else link.path().rtt_s
 
     def lease_link(self, target: NodeId) -> Lease:
-        """Keep the link to `target` open for a pending reply. See `DirectChannel.lease`."""
+        """Keep the link to `target` open after a `send`. See `DirectChannel.lease`."""
         if target == self._state.node_id:
             return Lease()
-        self._state.driver()  # raises if the node is not running
         return self.channel.lease(target)
 
     def expire_leases(self) -> None:
         """Let the links close that requests no longer use. Call this once a second."""
-        self.channel.expire_leases(time.monotonic())
+        self.channel.expire_leases(self.loop.time())
 
     def is_writable(self, target: NodeId) -> bool:
         """Return whether `wait_writable` would return immediately."""
