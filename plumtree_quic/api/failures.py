@@ -45,13 +45,13 @@ class Failures:
             extra = {"event": "payload.invalid", "peer": origin, **(fields or {})}
             logger.warning("%s rejected a payload from %s: %s", label, origin, reason, extra=extra)
 
-    def on_key_error(self, label: str, error: BaseException) -> None:
-        """Count an error in a subscriber's `key`. Its text may quote the payload."""
+    def on_key_error(self, label: str, error_type: type[BaseException]) -> None:
+        """Count an error in a subscriber's `key`. Its text could quote the payload."""
         self.key_errors += 1
         if self.should_log(f"key of {label}"):
             logger.warning(
                 "the key function of subscriber %s raised %s; using the message ID as the key",
                 label,
-                type(error).__name__,
+                error_type.__name__,
                 extra={"event": "subscriber.key_error"},
             )

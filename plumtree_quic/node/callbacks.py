@@ -7,19 +7,17 @@ counted, and the node keeps running.
 import asyncio
 import inspect
 import logging
-import time
 from contextvars import Context
 from types import CodeType, FunctionType
 
 from plumtree_quic.api.delegate import Delegate
 from plumtree_quic.api.failures import Failures
-from plumtree_quic.api.message import Message, decode_messages
+from plumtree_quic.api.message import Message
 from plumtree_quic.concurrency.user_code import signature_of
 from plumtree_quic.config.arguments import check_bytes
-from plumtree_quic.errors import ConfigError, MessageTooLarge, RejectedPayload, WireError, quote
+from plumtree_quic.errors import ConfigError, MessageTooLarge, RejectedPayload, quote
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.direct import DirectKind
-from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.wire import pack_failure
 
 logger = logging.getLogger("plumtree_quic")
@@ -80,14 +78,6 @@ class Callbacks:
             self._record_error("validate", (message,))
             return False
         return verdict
-
-    def accepts_all(self, bundle: Bundle, origin: NodeId) -> bool:
-        """Return whether `Delegate.validate` accepts every message in the bundle."""
-        try:
-            messages = decode_messages(bundle, origin, 0, time.monotonic())
-        except WireError:
-            return False
-        return all(self.accepts(message) for message in messages)
 
     def handle_request(
         self, sender: NodeId, payload: bytes, max_bytes: int

@@ -196,6 +196,14 @@ async def test_replica_of_a_group(images, pki, style):
         await freed(images, 6)
 
 
+@pytest.mark.parametrize("owner", OWNERS)
+async def test_failed_key_function(images, pki, tmp_path, owner):
+    key = failing(images, "def")
+    async with subscribed(owner, pki, tmp_path, lambda _: None, key=key) as node:
+        await node.broadcast_many([b"1"] * 3, "images")
+        await freed(images, 3)
+
+
 @pytest.mark.parametrize("name", ["on_deliver", "validate", "on_direct", "on_request"])
 async def test_delegate_callback(images, pki, name):
     resize = failing(images, "def")

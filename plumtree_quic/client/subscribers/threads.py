@@ -164,10 +164,10 @@ class SubscriberThread:
         finally:
             self._is_reading = False
         if messages:
-            key, error = self._subscriber.work.key_of(messages[0])
-            if error is not None:
+            key, error_type = self._subscriber.work.key_of(messages[0])
+            if error_type is not None:
                 label = self._subscriber.label
-                connection.driver.log(partial(self._failures.on_key_error, label, error))
+                connection.driver.log(partial(self._failures.on_key_error, label, error_type))
             self._keyed.add(key, messages[0])
         self._has_gap = messages == []
         return messages is not None

@@ -264,3 +264,20 @@ async def test_keeper_neither_offers_the_bundle_nor_reports_it_as_expired():
         await shop.add(1)
         await asyncio.sleep(400)
         assert (shop.calls, shop.losses) == ([2], {"tree_refused": 1})
+
+
+@pytest.mark.parametrize("topic", ["orders", "legacy"])
+@virtual
+async def test_replica_accepts_the_valid_messages_of_a_forwarded_bundle(topic):
+    async with cluster(0) as net:
+        publisher = batching(await start(net, "p"))
+        old = await workers.start(net, "w#1", is_open=False)
+        await publisher.broadcast(b"bad", topic)
+        valid = await workers.publish(publisher, 5)
+        await asyncio.sleep(30)
+        new = await workers.start(net, "w#2", rejected=[b"bad"])
+        await asyncio.sleep(5)
+        net.crash(old.node)
+        await asyncio.sleep(400)
+        assert sorted(new.handled) == valid
+        assert new.losses == ({"group_dropped_declined": 1} if topic == "orders" else {})
