@@ -220,7 +220,9 @@ async def test_map_applies_the_valid_changes_of_a_bundle():
 
 @pytest.mark.parametrize("topic", ["orders", "legacy"])
 @pytest.mark.parametrize(
-    "options", [{}, {"key": workers.one_key, "order": "fifo"}, {"durable": True}], ids=str
+    "options",
+    [{}, {"key": workers.one_key, "order": "fifo"}, {"durable": True}],
+    ids=["plain", "ordered", "durable"],
 )
 @virtual
 async def test_group_handles_the_valid_messages_once(options, topic):
