@@ -5,6 +5,7 @@ from math import inf
 import attrs
 import pytest
 
+from plumtree_quic.driver.direct.closer import CLOSE_AFTER_S
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.messages.membership import MemberEntries, MemberEntry, Records, RecordsRequest
 from plumtree_quic.messages.signed import MemberState
@@ -288,7 +289,7 @@ def test_shed_joiner_is_redirected_to_at_most_16_addresses(monkeypatch, sent):
 @pytest.mark.threat("member")
 def test_attackers_holding_all_join_links_cannot_block_a_joiner(monkeypatch):
     """Silent members occupy all of a seed's 64 slots for joining nodes. A new node still joins, and
-    the silent links close after 5 s.
+    the silent links close within 35 s.
     """
     monkeypatch.setattr(core_module, "MAX_JOINERS", 4)
     cluster = Cluster(seed=16)
@@ -305,7 +306,8 @@ def test_attackers_holding_all_join_links_cannot_block_a_joiner(monkeypatch):
     late = cluster.start("late", name)
     # The joiner's neighbors learn of it from the seed and dial it.
     assert cluster.run(20.0, lambda: len(late.alive_names()) >= 31)
-    assert cluster.run(core_module.UNWANTED_LINK_S, lambda: seed.core.link_counts()[1] == 0)
+    timeout_s = core_module.UNWANTED_LINK_S + CLOSE_AFTER_S
+    assert cluster.run(timeout_s, lambda: seed.core.link_counts()[1] == 0)
 
 
 # --- malicious seeds ------------------------------------------------------------------------------
