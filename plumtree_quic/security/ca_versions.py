@@ -16,6 +16,9 @@ Revocation
     the signing time. Any valid, unrevoked version suffices, with one exception: while the CA file
     has a valid version, no version from elsewhere overrides its revocation. An unusable version
     never hides a revocation. If all versions have expired, the last one to expire counts.
+    Any CA can cross-sign another, so a version from outside the file does not pass on the
+    revocation of its issuer to the other versions. In a stored chain whose anchor was removed, no
+    version is valid, so every revocation counts.
 """
 
 import datetime
@@ -43,11 +46,13 @@ class CertPath:
 
     Attributes:
         to_anchor: The part that must be valid. It ends at the first trust anchor.
-        file_versions: The CA file's versions of the CAs that this path takes from elsewhere.
+        offered: The CAs that are not from the CA file.
+        file_versions: The CA file's versions of those CAs.
     """
 
     certificates: Certificates
     to_anchor: Certificates
+    offered: Certificates
     file_versions: Certificates
     _validate: Validator
 
@@ -135,9 +140,10 @@ def find_paths(
     paths = []
     for certificates in _extend((leaf,), index):
         length = next(n for n, ca in enumerate(certificates[1:], 2) if ca in index.anchors)
-        offered = (ca for ca in certificates[1:] if ca not in index.anchors)
+        offered = tuple(ca for ca in certificates[1:] if ca not in index.anchors)
         file_versions = tuple(version for ca in offered for version in index.versions_in_file(ca))
-        paths.append(CertPath(certificates, certificates[:length], file_versions, validate))
+        to_anchor = certificates[:length]
+        paths.append(CertPath(certificates, to_anchor, offered, file_versions, validate))
     return sorted(paths, key=_lifetime_order, reverse=True)
 
 
@@ -168,11 +174,25 @@ def complete_path(
     completions = list(_extend(start, IssuerIndex(anchors))) if start else []
     if len(completions) <= 1:
         return completions[0] if completions else start
-    paths = [CertPath(each, each, (), validate) for each in completions]
+    paths = [CertPath(each, each, (), (), validate) for each in completions]
     paths.sort(key=_lifetime_order, reverse=True)
     choice = _least_rejected(_best_first(paths, now), paths, now, severity)
     assert choice is not None
     return choice.decisive
+
+
+def retired_path(
+    chain: Sequence[x509.Certificate], anchors: Sequence[x509.Certificate], severity: Severity
+) -> Certificates:
+    """Return the path that counts for a stored chain (leaf first) that is no longer trusted.
+
+    Without their anchor, a forged version or issuer cannot be told from a genuine one. The worst
+    path therefore counts, and it may end at any CA.
+    """
+    leaf, *cas = chain
+    paths = _extend((leaf,), IssuerIndex((*anchors, *cas)))
+    prefixes = (path[:length] for path in paths for length in range(len(path), 1, -1))
+    return max(prefixes, key=severity, default=(leaf,))
 
 
 def last_version(ca: x509.Certificate, cas: Iterable[x509.Certificate]) -> x509.Certificate:
@@ -202,11 +222,22 @@ def _least_rejected(
         rivals = [other for other in paths if other is not path]
         if rivals and path.is_valid_to_top:
             rivals = [other for other in rivals if not ranks[path].overrides(ranks[other])]
+        rivals = [other for other in rivals if not _inherits_rejection(other, path, severity)]
         decisive = max((each.certificates for each in (path, *rivals)), key=severity)
         if not severity(decisive):
             return Choice(path, decisive, is_rejected=False)
         choices.append(Choice(path, decisive, is_rejected=True))
     return min(choices, key=lambda choice: severity(choice.decisive), default=None)
+
+
+def _inherits_rejection(rival: CertPath, path: CertPath, severity: Severity) -> bool:
+    """Whether `rival` takes from a rejected issuer a certificate that `path` does without."""
+    certificates = rival.certificates
+    return any(
+        severity(certificates[certificates.index(ca) + 1 :]) >= severity(certificates)
+        for ca in rival.offered
+        if ca not in path.certificates
+    )
 
 
 def _extend(path: Certificates, index: IssuerIndex) -> Iterator[Certificates]:

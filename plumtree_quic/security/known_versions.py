@@ -6,18 +6,25 @@ The renewal of its CA, or the version that was revoked, is known only from the c
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from itertools import pairwise
 
 import attrs
 from cryptography import x509
 
-from plumtree_quic.security.ca_versions import CertPath
+from plumtree_quic.security.ca_versions import Certificates, CertPath
 from plumtree_quic.security.issuers import CaId, ca_id
 
 MAX_CAS = 1_024
 MAX_VERSIONS_PER_CA = 4
-# Bounds the number of paths per leaf.
+# Bounds the number of paths per leaf. The last version's intermediates can exceed it.
 MAX_VERSIONS_PER_LEAF = 8
+
+
+@attrs.frozen
+class _Issuers:
+    """What was above a version on its path: the intermediates, and all CAs, nearest first."""
+
+    intermediates: Certificates
+    ids: tuple[CaId, ...]
 
 
 @attrs.define
@@ -30,46 +37,68 @@ class KnownVersions:
 
     generation: int = 0
     # For each CA, least recently seen first: its versions and their issuers.
-    _versions: dict[CaId, dict[x509.Certificate, CaId]] = attrs.field(factory=dict)
+    _versions: dict[CaId, dict[x509.Certificate, _Issuers]] = attrs.field(factory=dict)
 
     def add(self, paths: Iterable[CertPath]) -> None:
         """Remember the intermediates on those of `paths` that are valid, apart from their dates."""
         for path in paths:
             if len(path.to_anchor) > 2 and not path.problem:
-                for ca, issuer in pairwise(path.to_anchor[1:]):
-                    self._add(ca, ca_id(issuer))
+                ids = tuple(map(ca_id, path.certificates[1:]))
+                intermediates = path.to_anchor[1:-1]
+                for above, ca in enumerate(intermediates, 1):
+                    self._add(ca, _Issuers(intermediates[above:], ids[above:]))
                 # A CA's subordinates must not evict its versions.
-                for each in map(ca_id, path.certificates[1:]):
+                for each in ids:
                     if each in self._versions:
                         self._versions[each] = self._versions.pop(each)
 
-    def _add(self, ca: x509.Certificate, issuer: CaId) -> None:
+    def _add(self, ca: x509.Certificate, issuers: _Issuers) -> None:
         versions = self._versions.pop(ca_id(ca), {})
         self._versions[ca_id(ca)] = versions
         if len(self._versions) > MAX_CAS:
             del self._versions[next(iter(self._versions))]
         if ca in versions:
             return
-        versions[ca] = issuer
+        versions[ca] = issuers
         if len(versions) > MAX_VERSIONS_PER_CA:
-            # Any CA can cross-sign another. It must not displace the versions of other issuers.
-            counts = Counter(reversed(versions.values()))
-            [(busiest, _)] = counts.most_common(1)
-            candidates = [cert for cert in versions if versions[cert] == busiest]
-            del versions[min(candidates, key=lambda cert: cert.not_valid_after_utc)]
+            del versions[_first_to_evict(versions)]
         if ca in versions:
             self.generation += 1
 
-    def related_to(self, cas: Sequence[x509.Certificate]) -> list[x509.Certificate]:
-        """Return the other versions of `cas`, in that order, then the intermediates above them."""
-        related = []
-        queue = list(dict.fromkeys(map(ca_id, cas)))
-        for each in queue:
-            for version, issuer in self._versions.get(each, {}).items():
-                if version not in cas:
-                    related.append(version)
-                if issuer not in queue:
-                    queue.append(issuer)
-            if len(related) >= MAX_VERSIONS_PER_LEAF:
-                break
-        return related[:MAX_VERSIONS_PER_LEAF]
+    def related_to(self, paths: Sequence[Certificates]) -> list[x509.Certificate]:
+        """Return the other versions of the CAs on `paths`, and the intermediates above them.
+
+        The topmost come first, or a revoked CA could crowd out its own versions with subordinates.
+        """
+        present = {ca for path in paths for ca in path}
+        queue = [(ca_id(path[n - 1]), path[:n]) for path in paths for n in range(len(path), 0, -1)]
+        visited = set()
+        related: dict[x509.Certificate, None] = {}
+        for each, up_to_it in queue:
+            if each in visited:
+                continue
+            visited.add(each)
+            for version, issuers in self._versions.get(each, {}).items():
+                if not set(map(ca_id, up_to_it)).isdisjoint(issuers.ids):
+                    continue  # It was issued by a subordinate, so it is on no path of this leaf.
+                chain = (version, *issuers.intermediates)
+                related |= dict.fromkeys(ca for ca in chain if ca not in present)
+                if len(related) >= MAX_VERSIONS_PER_LEAF:
+                    return list(related)
+                queue += ((issuer, up_to_it) for issuer in issuers.ids)
+        return list(related)
+
+
+def _first_to_evict(versions: dict[x509.Certificate, _Issuers]) -> x509.Certificate:
+    """Return the first version to expire from the busiest issuer, or else from the lowest one.
+
+    Any CA can cross-sign another, directly or through its subordinates. That must not displace the
+    versions from other issuers.
+    """
+    counts = Counter(issuers.ids[0] for issuers in versions.values())
+
+    def priority(version: x509.Certificate) -> tuple[object, ...]:
+        ids = versions[version].ids
+        return -counts[ids[0]], -len(ids), version.not_valid_after_utc
+
+    return min(versions, key=priority)

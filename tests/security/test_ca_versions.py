@@ -354,11 +354,11 @@ def test_stored_message_waits_if_the_unrevoked_version_has_an_unknown_status(tmp
     assert (result.status, result.is_rejected) == (RevocationStatus.UNKNOWN, True)
 
 
-@pytest.mark.parametrize("listed", [[0], [1], [0, 1]], ids=str)
-def test_stored_chain_of_a_removed_root_follows_the_same_rule(tmp_path, listed):
+@pytest.mark.parametrize("listed", [[], [0], [1], [0, 1]], ids=str)
+def test_every_version_counts_in_the_stored_chain_of_a_removed_root(tmp_path, listed):
     cas = [version("issuing"), version("issuing")]
     judge = Judge(tmp_path, [], {ROOT: [cas[each] for each in listed]}, on_stale="open")
-    assert judge.check_stored(node(cas[0], *cas)).is_rejected == (len(listed) == 2)
+    assert judge.check_stored(node(cas[0], *cas)).is_rejected == bool(listed)
 
 
 # --- CRLs and reports -----------------------------------------------------------------------------
