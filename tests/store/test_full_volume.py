@@ -151,6 +151,36 @@ def another_file_takes_the_last_bytes(volume):
         assert is_committed(driven, put(driven, 50_000, LATER_MS))
 
 
+def take_free_space(volume):
+    with contextlib.suppress(OSError), (volume / "log").open("ab", buffering=0) as log:
+        log.write(bytes(VOLUME_BYTES))
+
+
+@scenario
+def another_file_takes_whatever_the_store_frees(volume):
+    for restarts in (False, True):
+        store = sqlite_store(volume / "store", **LIMITS)
+        with opened(store) as driven:
+            for _ in range(30):
+                assert is_committed(driven, put(driven, 50_000))
+            take_free_space(volume)
+            fill(driven)
+            for _ in range(3):
+                wait_for_retries(store)
+                take_free_space(volume)
+            if not restarts:
+                store.expire(LATER_MS)
+                driven.settle()
+        take_free_space(volume)
+        with opened(store, LATER_MS) as driven:
+            take_free_space(volume)
+            for _ in range(20):
+                assert is_committed(driven, put(driven, 50_000, LATER_MS))
+            assert len(offsets(driven)) == 20
+        shutil.rmtree(volume / "store")
+        (volume / "log").unlink()
+
+
 def fill_and_stop(volume, is_killed):
     """Fill the volume from a child process. Return the number of committed messages."""
     reader, writer = os.pipe()

@@ -758,3 +758,13 @@ def test_close_stops_the_threads_and_releases_the_lock(tmp_path):
         with opened(sqlite_store(tmp_path)):
             assert {each.name for each in threading.enumerate()} >= {"store-writer", "store-reader"}
         assert not {each.name for each in threading.enumerate()} & {"store-writer", "store-reader"}
+
+
+def test_full_disk_at_startup_asks_for_space_instead_of_discarding_the_store(tmp_path):
+    def connect(*arguments, **options):
+        db = sqlite3.connect(*arguments, **options)
+        db.execute("PRAGMA max_page_count = 2")
+        return db
+
+    with pytest.raises(StoreError, match="disk is full; free some space"):
+        Driven(sqlite_store(tmp_path, connect=connect))

@@ -1,6 +1,7 @@
 """After any crash, the file holds a prefix of the transactions, including all reported commits."""
 
 import json
+import math
 import shutil
 import subprocess
 import sys
@@ -73,7 +74,10 @@ def torn(tmp_path_factory):
         run_script(store)
         for suffix in ("", "-wal"):
             shutil.copy(directory / "live" / f"store.db{suffix}", directory / f"store.db{suffix}")
-    return (directory / "store.db").read_bytes(), (directory / "store.db-wal").read_bytes()
+    log = (directory / "store.db-wal").read_bytes()
+    # Omit the preallocated zeros after the last frame.
+    frames = math.ceil((len(log.rstrip(b"\0")) - WAL_HEADER_BYTES) / FRAME_BYTES)
+    return (directory / "store.db").read_bytes(), log[: WAL_HEADER_BYTES + frames * FRAME_BYTES]
 
 
 def recover_files(directory, database, log):
