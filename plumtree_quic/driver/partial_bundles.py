@@ -84,7 +84,7 @@ class PartialBundles:
         for saved in filter(_is_verdict, recovered.streams):
             origin, first = saved.key
             stream = streams.get(origin)
-            if stream is not None and held[stream].covers(first, first):
+            if saved.floor and stream is not None and held[stream].covers(first, first):
                 shift = first - 1
                 *rejected, (end, _) = [(low + shift, high + shift) for low, high in saved.floor]
                 self._remember((*stream, first), end - 2, rejected, now)

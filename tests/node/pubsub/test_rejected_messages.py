@@ -7,6 +7,7 @@ import pytest
 
 from plumtree_quic import MemoryStore, SqliteStore, wire
 from plumtree_quic.driver.partial_bundles import RESERVED_PREFIX, SWEEP_INTERVAL_S
+from plumtree_quic.intervals import Intervals
 from plumtree_quic.testing import cluster
 from tests.node.pubsub.test_missing_keys import CONFIG, POLICY, SlowStore, start, withhold_key
 from tests.rigs import inside, workers
@@ -178,6 +179,26 @@ async def test_verdict_without_its_bundle_is_discarded_at_startup():
         assert payloads(await take_all(reader.subscribe("orders", since=0), 10)) == BUNDLE
 
 
+@virtual
+async def test_custom_store_may_keep_the_empty_floor_of_a_deleted_verdict():
+    class KeepsEmptyFloors(MemoryStore):
+        def set_floor(self, key, floor):
+            self._floors[key] = Intervals.of(floor)
+            return self._next_ticket()
+
+    store = KeepsEmptyFloors()
+    async with publisher_and_reader(store=store) as (net, publisher, reader):
+        store.put = lambda *_, **__: (0, 0)  # as if the node crashed before this write
+        await publisher.broadcast_many(BUNDLE, "orders")
+        await asyncio.sleep(1)
+        del store.put
+        for _ in range(2):
+            net.crash(reader)
+            await reader.wait_closed()
+            reader = await start(net, "r", store=store)
+            assert payloads(await take_all(reader.subscribe("orders", since=0), 10)) == BUNDLE
+
+
 @pytest.mark.parametrize("options", [{}, {"order": "fifo"}, DURABLE], ids=str)
 @virtual
 async def test_public_and_private_messages_share_a_bundle_that_waits_for_a_key(options):
@@ -266,6 +287,21 @@ async def test_keeper_neither_offers_the_bundle_nor_reports_it_as_expired():
         await shop.add(1)
         await asyncio.sleep(400)
         assert (shop.calls, shop.losses) == ([2], {"tree_refused": 1})
+
+
+@virtual
+async def test_keeper_counts_the_bundle_toward_the_limits_of_its_store():
+    async with cluster(0) as net:
+        shop = Shop(net, keepers="/node/keeper")
+        keeper = shop.node("keeper", store=MemoryStore(), rejected=[b"bad"])
+        await keeper.start()
+        batching(await shop.open(store=None))
+        await shop.add(1)
+        await asyncio.sleep(10)
+        await shop.web.broadcast_many(BUNDLE, "other")
+        await asyncio.sleep(1)
+        archive = keeper._lifecycle.parts.discovery.keeper._archive
+        assert archive.now().messages == keeper.stats()["store_messages"] == len(BUNDLE)
 
 
 @pytest.mark.parametrize("topic", ["orders", "legacy"])
