@@ -9,9 +9,9 @@ import pytest
 
 from plumtree_quic.errors import IdentityError, LinkError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages.membership import StateUpdates
+from plumtree_quic.messages.membership import Ping, StateUpdates
 from plumtree_quic.net import peer_links
-from plumtree_quic.net.interface import LinkDown, LinkUp
+from plumtree_quic.net.interface import DatagramReceived, LinkDown, LinkUp
 from plumtree_quic.net.link import CloseCode, Link, LinkState
 from plumtree_quic.net.rejections import MAX_LOG_LINES_PER_MINUTE
 from plumtree_quic.net.settings import NetSettings
@@ -370,6 +370,31 @@ def test_duplicate_link_takes_over_from_an_unwanted_link_and_then_closes_too():
     net.run(3.0)
     assert len(a.downs) == len(a.ups) == 2
     assert a.open_links() == b.open_links() == []
+
+
+@pytest.mark.parametrize("as_datagrams", [False, True])
+def test_undecided_duplicate_link_holds_a_limited_number_of_bytes(monkeypatch, as_datagrams):
+    monkeypatch.setattr("plumtree_quic.net.endpoint.MAX_HELD_BYTES", 3_000)
+    monkeypatch.setattr(peer_links.PeerLinks, "resolve_duplicates", lambda *_: None)
+    net = Net()
+    a, b = net.linked()
+    duplicate = b.dial(a)
+    net.run(0.2)
+
+    def send(count):
+        for _ in range(count):
+            if as_datagrams:
+                duplicate.send_datagram(Ping(bytes(8), ()), inf)
+            else:
+                duplicate.send(direct(0, 5))
+            b.endpoint._dirty[duplicate] = None
+            b.pump()
+            net.run(0.001)
+        net.run(0.1)
+        return len(a.of(DatagramReceived)) + len(a.messages())
+
+    assert send(100) == 0
+    assert send(250) == 350
 
 
 # --- redialing ------------------------------------------------------------------------------------
