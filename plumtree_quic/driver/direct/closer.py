@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 import attrs
 
 from plumtree_quic.driver.context import DriverContext
+from plumtree_quic.driver.link_stats import LinkStats
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.direct import Direct, DirectKind
 from plumtree_quic.messages.link import Feature, Lane
@@ -164,7 +165,7 @@ class LinkCloser:
         if is_waiting and not closing.is_shed and (link.wanted_by_peer or self._is_wanted(peer)):
             del self._closings[peer]
             self._release(peer)
-        elif age_s >= CLOSE_AFTER_S:
+        elif age_s >= CLOSE_AFTER_S or (not is_waiting and self._has_restarted(link)):
             self._close(link, now, is_shed=closing.is_shed)
         elif not is_waiting or (closing.is_shed and age_s < CHECK_INTERVAL_S):
             # A link can be shed as it comes up. The request that dialed it goes first.
@@ -209,6 +210,12 @@ class LinkCloser:
             link.close(CloseCode.OVERLOADED, "too many links", now)
         else:
             link.close(CloseCode.GOING_AWAY, "not wanted", now)
+
+    def _has_restarted(self, link: LinkProtocol) -> bool:
+        """Whether a new process has replaced the peer, which will then never answer."""
+        assert isinstance(link.context, LinkStats)
+        record = self._driver.core.record_of(link.peer)
+        return record is not None and record.epoch > link.context.peer_epoch
 
     def _is_wanted(self, peer: NodeId) -> bool:
         return peer in self._leases or self._driver.core.overlay.wants(peer)

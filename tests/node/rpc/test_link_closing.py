@@ -10,13 +10,14 @@ from collections import Counter
 
 import pytest
 
-from plumtree_quic import Delegate, PlumtreeConfig, ReplyLost
+from plumtree_quic import Delegate, LinkError, MemberState, PlumtreeConfig, ReplyLost
 from plumtree_quic.driver.direct import closer
 from plumtree_quic.driver.direct.channel import LINGER_S
 from plumtree_quic.messages.direct import Direct, DirectKind
 from plumtree_quic.messages.keys import KeyRequest
 from plumtree_quic.net.link import ENDED_STATES, Link
 from plumtree_quic.node import instance
+from plumtree_quic.node.node import lifecycle_of
 from plumtree_quic.node.rpc.builtins import Builtin
 from plumtree_quic.node.rpc.requests import OutgoingRequest
 from plumtree_quic.proto.core import UNWANTED_LINK_S
@@ -28,6 +29,7 @@ from tests.rigs.memory_network import Network
 from tests.rigs.nodes import node
 
 BUILTIN = "test:echo"
+DEAD = MemberState.DEAD
 LARGE_BYTES = 100_000
 
 
@@ -72,19 +74,16 @@ class Scene:
         assert self.runs == Counter(self.sent)
 
     async def _main(self, test):
-        config = PlumtreeConfig.lan(
+        self.config = PlumtreeConfig.lan(
             eager_fanout=1,
             lazy_fanout=1,
             max_peers=2,
             max_message_size=2 * LARGE_BYTES,
             engine="aioquic" if self.transport == "simulator" else self.transport,
         )
-        nodes = [node(self.pki, name, config, Recorder(self.runs)) for name in "abcd"]
+        self.nodes = nodes = [self.node(name) for name in "abcd"]
         async with contextlib.AsyncExitStack() as stack:
             for each in nodes:
-                each.handler("work", self._work, concurrency=200)
-                builtin = Builtin(lambda _: True, Recorder(self.runs).on_request)
-                inside.handlers(each).add_builtins({BUILTIN: builtin})
                 await stack.enter_async_context(each)
                 if each is not nodes[0]:
                     await each.join([nodes[0].address])
@@ -93,6 +92,20 @@ class Scene:
             await test(*next((a, b) for a, b in pairs if inside.link(a, b.id) is None))
             await asyncio.sleep(2.0)  # for one-way messages
             assert [each.stats()["errors"] for each in nodes] == [0] * len(nodes)
+
+    def node(self, name):
+        new = node(self.pki, name, self.config, Recorder(self.runs))
+        new.handler("work", self._work, concurrency=200)
+        builtin = Builtin(lambda _: True, Recorder(self.runs).on_request)
+        inside.handlers(new).add_builtins({BUILTIN: builtin})
+        return new
+
+    async def crash(self, victim):
+        """Stop a node, and lose its closes."""
+        self.lose_closes()
+        self.nodes.remove(victim)
+        lifecycle_of(victim).abort()
+        await victim.shutdown()
 
     async def _work(self, request):
         self.runs[request.payload] += 1
@@ -298,6 +311,31 @@ def test_request_succeeds_if_the_link_is_replaced_during_the_close(scene):
         inside.endpoint(b).replace(a.id, inside.now(b))
         inside.turn(b)
         await call
+
+    scene.run(test)
+
+
+def test_request_does_not_wait_for_the_answer_of_a_peer_that_has_restarted(scene):
+    async def test(a, b):
+        await open_idle_link(a, b)
+        await scene.crash(b)
+        start_closing(a, b)
+        async with scene.node(b.id.name) as restarted:
+            await restarted.join([next(each.address for each in scene.nodes if each is not a)])
+            await scene.call(a, restarted, timeout_s=3.0)
+
+    scene.run(test)
+
+
+def test_held_request_fails_once_the_peer_is_declared_dead(scene):
+    async def test(a, b):
+        await open_idle_link(a, b)
+        await scene.crash(b)
+        start_closing(a, b)
+        sending = asyncio.create_task(a.send(b.id, b"never sent"))
+        await until(lambda: all(each.node_id != b.id or each.state is DEAD for each in a.members()))
+        with pytest.raises(LinkError, match="has failed, so nothing was sent"):
+            await asyncio.wait_for(sending, 1.5)
 
     scene.run(test)
 
