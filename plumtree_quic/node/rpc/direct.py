@@ -69,15 +69,13 @@ class DirectMessages:
         seq = await self.send(target, DirectKind.REQUEST, payload)
         lease = self._transport.lease_link(target)
         future: Response = self._transport.loop.create_future()
-        self._pending[target, seq] = future, inf  # `Node.request` applies the timeout
+        self._pending[target, seq] = future, inf, None  # `Node.request` applies the timeout
         self._pending.timer.add(inf)
-        self._pending.delegate_requests.add((target, seq))
         try:
             reply = await future
         finally:
             del self._pending[target, seq]
             lease.pending_requests -= 1
-            self._pending.delegate_requests.remove((target, seq))
         assert reply is not None
         if reply.kind is DirectKind.REPLY:
             return reply.payload

@@ -96,8 +96,6 @@ class Requests:
     _pending: PendingReplies
     _spans: "SpanFactory | None" = None
     stats: RequestStats = attrs.field(factory=RequestStats)
-    # Keyed by (target, sequence number).
-    in_flight: dict[tuple[NodeId, int], OutgoingRequest] = attrs.field(factory=dict)
 
     def prepare(
         self, payload: object, handler: object, headers: object, timeout: object
@@ -186,9 +184,7 @@ class Requests:
             seq = transport.send(target, request.kind, wire.pack_call(call))
         lease = transport.lease_link(target)
         future: Response = loop.create_future()
-        key = target, seq
-        self._pending[key] = future, deadline
-        self.in_flight[key] = request
+        self._pending[target, seq] = future, deadline, request
         self._pending.timer.add(deadline)
         try:
             response = await future
@@ -199,7 +195,7 @@ class Requests:
             _check_fully_sent(transfer, call)
             raise
         finally:
-            del self._pending[key], self.in_flight[key]
+            del self._pending[target, seq]
             del future  # its exception refers to this frame, and so to the payload
             lease.pending_requests -= 1
             if transfer is not None:
@@ -237,12 +233,17 @@ class Requests:
             )
         return self.transport.offer_call(target, call)
 
+    def pending_request(self, target: NodeId, seq: int) -> OutgoingRequest | None:
+        """Return the request that was sent with `seq`, unless it has ended."""
+        entry = self._pending.get((target, seq))
+        return None if entry is None else entry[2]
+
     def on_response(self, peer: NodeId, response: Direct) -> None:
         """Complete the pending request that `response` belongs to."""
         entry = self._pending.get((peer, response.seq))
         if entry is None:
             return
-        future = entry[0]
+        future, _, request = entry
         kind = response.kind
         is_large = False
         if kind is not _REPLY:
@@ -252,7 +253,7 @@ class Requests:
             is_large = kind is DirectKind.LARGE_REPLY
         if future.done():
             return
-        if is_large and (peer, response.seq) not in self._pending.delegate_requests:
+        if is_large and request is not None:
             self._receive_pieces(peer, response, future)
         else:
             future.set_result(response)

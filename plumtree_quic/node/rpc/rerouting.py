@@ -67,7 +67,7 @@ class Rerouter:
 
     def on_queued(self, member: NodeId, message: Direct) -> None:
         """Handle a QUEUED."""
-        request = self._requests.in_flight.get((member, message.seq))
+        request = self._requests.pending_request(member, message.seq)
         if request is None or request.scope is None:
             return
         backlog = self._backlogs.setdefault(request.handler, _Backlog())
