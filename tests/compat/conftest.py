@@ -24,7 +24,13 @@ BASE_ENVIRON = {
 
 def since(first):
     """Return a mark that limits a test to the release `first` and later ones."""
-    return pytest.mark.parametrize("release", RELEASES[RELEASES.index(first) :], indirect=True)
+    return between(first, RELEASES[-1])
+
+
+def between(first, last):
+    """Return a mark that limits a test to the releases from `first` to `last`."""
+    releases = RELEASES[RELEASES.index(first) : RELEASES.index(last) + 1]
+    return pytest.mark.parametrize("release", releases, indirect=True)
 
 
 @pytest.fixture(scope="session", params=RELEASES)

@@ -7,12 +7,12 @@ import pytest
 
 from plumtree_quic import AsyncClient, ConfigError
 from plumtree_quic.cli import main
-from tests.compat.conftest import since
+from tests.compat.conftest import between, since
 from tests.rigs.clients import answers_ping_and_probe, serving
 from tests.rigs.site import Site
 from tests.rigs.waiting import WAIT_S
 
-pytestmark = [pytest.mark.slow, since("0.2.0")]
+pytestmark = pytest.mark.slow
 
 CLIENT = """
 from plumtree_quic import Client
@@ -22,6 +22,7 @@ with Client(".") as client:
 """
 
 
+@between("0.2.0", "0.3.0")
 async def test_released_node_is_called_too_old_and_keeps_the_connection(released, tmp_path, capsys):
     Site(tmp_path, "a")
     flags = ["--listen", "127.0.0.1:0", "--state-dir", "."]
@@ -43,6 +44,7 @@ async def test_released_node_is_called_too_old_and_keeps_the_connection(released
         await process.wait()
 
 
+@since("0.2.0")
 async def test_released_client_publishes_and_waits_for_coverage(released, pki, tmp_path):
     async with serving(pki, tmp_path):
         process = await asyncio.create_subprocess_exec(

@@ -43,14 +43,16 @@ async def test_released_publisher_feeds_a_group(start, released, tmp_path):  # n
 
 
 @pytest.mark.parametrize("has_keeper", [True, False])
-async def test_released_publisher_needs_a_named_keeper(
+async def test_released_publisher_needs_a_named_keeper_unless_it_is_one(
     has_keeper,
     start,  # noqa: F811
+    release,
     released,
     tmp_path,
     caplog,
 ):
     publisher, handled = await start("a", environ=released), []
+    is_kept = has_keeper or release not in ("0.1.0", "0.2.0", "0.3.0")
 
     def node_of(name, **options):
         quic = QuicConfig(tmp_path / f"{name}.crt", tmp_path / f"{name}.key", tmp_path / "ca.crt")
@@ -76,16 +78,16 @@ async def test_released_publisher_needs_a_named_keeper(
         async with replica("b") as first:
             await first.ready()
             publisher.send("say", "orders", 0)
-            await until(lambda: handled and (has_keeper or warnings()))
+            await until(lambda: handled and (is_kept or warnings()))
         for number in range(1, 20):
             publisher.send("say", "orders", number)
         await until(lambda: archive.stats()["messages_delivered"] == 20)
         async with replica("late") as second:
             await second.ready()
             publisher.send("say", "orders", 20)
-            await until(lambda: 20 in handled and (len(handled) >= 21 or not has_keeper))
-    assert sorted(set(handled)) == (list(range(21)) if has_keeper else [0, 20])
-    assert bool(warnings()) is not has_keeper
+            await until(lambda: 20 in handled and (len(handled) >= 21 or not is_kept))
+    assert sorted(set(handled)) == (list(range(21)) if is_kept else [0, 20])
+    assert bool(warnings()) is not is_kept
     assert await publisher.stats("strikes", "links_down_protocol_error", "errors") == [0, 0, 0]
 
 

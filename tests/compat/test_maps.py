@@ -13,6 +13,11 @@ from tests.rigs.site import Site
 pytestmark = [pytest.mark.slow, since("0.3.0")]
 
 
+def old_author(release):
+    """Return the author that is known for an entry that `release` has saved or supplied."""
+    return None if release == "0.3.0" else "old"
+
+
 class Copy(Member):
     async def run(self, *commands):
         """Run commands in turn, and return what the last one printed."""
@@ -41,7 +46,7 @@ async def start(request, tmp_path):
         await copy.kill()
 
 
-async def test_copies_converge_by_repair(start, released, current):
+async def test_copies_converge_by_repair(start, release, released, current):
     old, new = await asyncio.gather(start("old", released), start("new", current))
     await old.run("put a old", "put b old", "put c old")
     await new.run("put b new", "delete c", "put d new", "put e new", "put f new")
@@ -49,7 +54,8 @@ async def test_copies_converge_by_repair(start, released, current):
     await new.run(f"join {old.address}")
     for copy in (old, new):
         assert await copy.run("await a=old b=new d=new e=old", "health") == ["healthy"]
-    assert await new.run("authors") == ["a=None", "b=new", "d=new", "e=None"]
+    author = old_author(release)
+    assert await new.run("authors") == [f"a={author}", "b=new", "d=new", f"e={author}"]
 
 
 async def test_copies_converge_by_broadcast(start, released, current):
@@ -62,12 +68,13 @@ async def test_copies_converge_by_broadcast(start, released, current):
     assert await new.run("authors") == ["a=new", "b=old"]
 
 
-async def test_file_survives_an_upgrade_and_a_rollback(start, released, current):
+async def test_file_survives_an_upgrade_and_a_rollback(start, release, released, current):
     copy = await start("old", released)
     await copy.run("put a 1", "put b 1", "delete b")
     await copy.kill()
     copy = await start("old", current)
-    assert await copy.run("await a=1", "put c 2", "authors") == ["a=None", "c=old"]
+    authors = await copy.run("await a=1", "put c 2", "authors")
+    assert authors == [f"a={old_author(release)}", "c=old"]
     await copy.kill()
     copy = await start("old", released)
     await copy.run("await a=1 c=2")

@@ -1,4 +1,4 @@
-"""Traced requests work with released nodes, which know no trace context in a call."""
+"""Traced requests work with released nodes, whether or not they know the trace context."""
 
 import asyncio
 import contextlib
@@ -48,7 +48,9 @@ async def old_node(released, folder, seed):
         await process.communicate()
 
 
-async def test_released_node_answers_traced_requests_of_peers_and_clients(released, tmp_path):
+async def test_released_node_answers_traced_requests_of_peers_and_clients(
+    release, released, tmp_path
+):
     site, traced = Site(tmp_path, "new", "old"), Traced()
     client = AsyncClient(tmp_path, timeout=WAIT_S, tracer=traced.tracer)
     async with site.node("new", tracer=traced.tracer) as new:
@@ -60,4 +62,6 @@ async def test_released_node_answers_traced_requests_of_peers_and_clients(releas
                     assert reply == b"%d {}" % size
                 assert await client.request(new.id, b"", handler="new") == b"4.20"
             assert new.stats()["links_down"] == 0
-    assert traced.paths() == ["root", "root > new:client", *["root > old:client"] * 2]
+    # Older releases ignore a client's trace context.
+    served = [] if release in ("0.2.0", "0.3.0") else ["root > new:client > new:server"]
+    assert traced.paths() == ["root", "root > new:client", *served, *["root > old:client"] * 2]
