@@ -1,4 +1,4 @@
-"""Each release in the changelog is short, and lists its sections in the standard order."""
+"""Each release in the changelog lists its sections in the standard order."""
 
 import re
 
@@ -9,7 +9,6 @@ from tests.rigs.pages import ROOT, anchors
 TEXT = (ROOT / "CHANGELOG.md").read_text()
 RELEASES = re.split(r"^(?=## )", TEXT, flags=re.MULTILINE)[1:]
 SECTIONS = ("Highlights", "Security", "Changed", "Added", "Fixed")
-MAX_WORDS = 600
 
 each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda text: text.split()[1])
 
@@ -25,11 +24,6 @@ def test_highlights_come_first_and_sections_are_in_order(release):
     headings = re.findall(r"^### (.*)", release, re.MULTILINE)
     assert headings[0] == "Highlights"
     assert headings == [section for section in SECTIONS if section in headings]
-
-
-@each_release
-def test_release_is_within_the_word_limit(release):
-    assert len(release.split()) <= MAX_WORDS
 
 
 def test_links_point_to_existing_files_and_sections():

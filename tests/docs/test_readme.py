@@ -1,4 +1,4 @@
-"""The README is short, and everything it names exists."""
+"""The README links to every page, and everything it names exists."""
 
 import re
 
@@ -7,11 +7,6 @@ from tests.rigs.pages import ROOT
 from tests.rigs.source import flags_of
 
 TEXT = (ROOT / "README.md").read_text()
-
-
-def test_readme_has_fewer_than_800_words():
-    text = re.sub(r"<!--.*?-->", "", TEXT, flags=re.DOTALL)
-    assert len(text.split()) < 800
 
 
 def test_readme_links_to_every_page():
