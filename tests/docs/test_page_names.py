@@ -87,8 +87,8 @@ async def test_fields_counters_and_arguments_on_operator_pages_exist(pki):
             known |= {name, *inspect.signature(method).parameters} if name[0] != "_" else set()
     # The keys of `plumtree-quic cluster --json`, metric labels, log fields, policy file keys,
     # pytest fixtures, and the calls and fields of the socket protocol.
-    for module, pattern in (
-        ("cli/bench/cluster", r'"([a-z0-9_]+)":'),
+    for modules, pattern in (
+        ("cli/bench/*", r'"([a-z0-9_]+)":'),
         ("admin/client_sessions", r'"(\w+)":'),
         ("admin/metrics", r'"(\w+)"'),
         ("logs", r'"(\w+)"'),
@@ -97,7 +97,8 @@ async def test_fields_counters_and_arguments_on_operator_pages_exist(pki):
         ("security/policy_file", r'"(\w+)"'),
         ("testing/plugin", r"def (plumtree_\w+)"),
     ):
-        known |= set(re.findall(pattern, (PACKAGE / f"{module}.py").read_text()))
+        for path in PACKAGE.glob(f"{modules}.py"):
+            known |= set(re.findall(pattern, path.read_text()))
     for name in OPERATOR_PAGES:
         page = ROOT / "docs" / name
         codes = " ".join(code for code in CODE.findall(prose(page)) if " " not in code)
