@@ -1,4 +1,4 @@
-"""Parses and lints policy files. The format is described in policy.py.
+"""Parses policy files. policy.py describes the format, and policy_lint.py checks the rules.
 
 `label` arguments locate a value for error messages, as in ``policy.toml: allow[0].topics``.
 """
@@ -9,8 +9,6 @@ from typing import Any
 
 from plumtree_quic.config.arguments import MAX_TOPIC_BYTES, check_string
 from plumtree_quic.config.normalize import clean
-from plumtree_quic.config.pattern_lint import lint_policy_pattern
-from plumtree_quic.config.patterns import PatternTree, compile_patterns
 from plumtree_quic.config.textfiles import parse_toml
 from plumtree_quic.errors import ConfigError, Diagnostic, quote, quote_name
 from plumtree_quic.ids import NodeId, check_text
@@ -64,8 +62,6 @@ def parse_policy(text: str, name: str, trust_domain: str | None) -> dict[str, An
         _parse_patterns(document, key, f"{name}: {key}", warnings) or () for key in _PRIVATE_LISTS
     )
     allow, deny = (_parse_rules(document, kind, name, warnings) for kind in ("allow", "deny"))
-    _warn_about_public_handlers(allow, handlers, name, warnings)
-    _warn_about_public_topics({"allow": allow, "deny": deny}, topics, name, warnings)
     return {
         "allow": allow,
         "deny": deny,
@@ -176,43 +172,7 @@ def _parse_patterns(
             check_text(pattern.replace("*", ""), MAX_TOPIC_BYTES)
         except ConfigError as error:
             raise ConfigError(f"{label}: {quote(pattern)} can match no {noun}: {error}")
-        if problem := lint_policy_pattern(pattern, noun):
-            warnings.append(f"{label}: {quote(pattern)} {problem}")
     return patterns
-
-
-def _warn_about_public_handlers(
-    allow: Sequence[Rule], private: Sequence[str], name: str, warnings: list[str]
-) -> None:
-    """Warn about rules that appear to restrict a handler that is in fact open to all members."""
-    private_names = compile_patterns(private)
-    for number, rule in enumerate(allow):
-        for pattern in rule.handlers or ():
-            if _has_public_match(pattern, private_names):
-                warnings.append(
-                    f"{name}: allow[{number}].handlers: {pattern!r} is not fully covered by "
-                    "private_handlers, so every member may call and serve the uncovered names; "
-                    "add the pattern to private_handlers"
-                )
-
-
-def _warn_about_public_topics(
-    rules: dict[str, Sequence[Rule]], private: Sequence[str], name: str, warnings: list[str]
-) -> None:
-    """Warn about rules that appear to restrict a topic that all members can in fact read."""
-    private_names = compile_patterns(private)
-    warnings += [
-        f"{name}: {kind}[{number}].topics: {pattern!r} is not fully covered by private_topics, so "
-        "every member can read the uncovered topics; add the pattern to private_topics"
-        for kind, group in rules.items()
-        for number, rule in enumerate(group)
-        for pattern in rule.topics or ()
-        if "read" in rule.may and _has_public_match(pattern, private_names)
-    ]
-
-
-def _has_public_match(pattern: str, private_names: PatternTree[bool]) -> bool:
-    return bool(pattern.strip("*")) and not private_names.covers(pattern)
 
 
 def _unmatchable_reason(pattern: str) -> str:
