@@ -20,7 +20,7 @@ INTRODUCTION = """\
 # Metrics
 
 This page lists every Prometheus metric that a node exports, followed by the \
-[loss counters](#loss-counters) and [delay counters](#delay-counters). \
+[loss counters](#loss-counters), [delay counters](#delay-counters) and [log events](#log-events). \
 [Monitoring](monitoring.md) explains how to collect them and which ones to watch first.
 
 A scrape occupies the event loop for about 5 ms (`python -m benchmarks.metrics`, 2 cores). \
@@ -77,8 +77,8 @@ GROUPS = (
     ),
     (
         "Certificates, handshakes and signatures",
-        "The [security log](security.md#security-log) has the details of individual rejections.",
-        "certificate_ policy_ files_ handshakes_ dials_ refusals_ quota_ signature strikes_",
+        "The [security log](security-log.md) has the details of individual rejections.",
+        "certificate_ crl_ policy_ files_ handshakes_ dials_ refusals_ quota_ signature strikes_",
     ),
     (
         "Private topics",
@@ -148,6 +148,77 @@ disconnected next.
 - `net_filtered` and `net_over_budget` count datagrams that belong to no link, `net_rejected` \
 counts rejected TLS handshakes, and `net_hard_dropped` counts internal errors."""
 
+EVENT_SECTION = """\
+## Log events
+
+Every [log line](monitoring.md#logging) has an event name that you can filter and alert on. \
+Security events can also go to [a separate file](security-log.md).
+
+| Events | Action |
+| --- | --- |
+| `node.listens`, `node.started`, `node.engine`, `node.leaving`, `http.started`, `join.done`, \
+`member.joined`, `member.left`, `link.up`, `link.down`, `files.taken`, `credentials.rotated`, \
+`policy.changed`, `stdin.waits`, `handler.late`, `program.subscribed` | None. |
+| `link.address_changed` | If frequent, check the NAT's UDP timeout. |
+| `identity.conflict` | Give each process its own certificate or [instance \
+name](configuration.md#sharing-a-certificate). A restart without a state directory also causes \
+this if the clock was set back. |
+| `node.failed`, `join.failed`, `seeds.silent`, `dial.failed`, `member.failed` | See \
+[Troubleshooting](troubleshooting.md). |
+| `undialable`, `member.undialable` | Check `--advertise` and the \
+[firewall](deployment.md#nat-and-firewalls). |
+| `members.lost`, `members.returned`, `members.forgotten` | See \
+[Partitions](monitoring.md#partitions). |
+| `member.left_behind`, `member.caught_up`, `fell_behind` | See \
+[PlumtreeMemberBehind](monitoring.md#plumtreememberbehind). |
+| `loss`, `subscription.overflow`, `subscription.dropped`, `subscriber.behind` | See [Loss \
+counters](#loss-counters). |
+| `subscriber.retry`, `subscriber.dead_letter`, `payload.invalid`, `group.foreign`, \
+`group.split`, `group.key_mismatch`, `group.suspect`, `group.poison`, `group.given_back`, \
+`group.deserted`, `group.unserved`, `group.unkept`, `group.forgotten` | See \
+[Workers](workers.md). |
+| `subscriber.error`, `subscriber.key_error`, `subscriber.blocking`, `subscription.pattern`, \
+`handler.error`, `handler.blocking`, `handler.overdue`, `delegate.error` | Fix your \
+application code. |
+| `subscriber.unfinished`, `handler.unfinished`, `handler.unanswered`, `main.unfinished`, \
+`node.unacknowledged`, `node.unsent`, `node.killed` | Shutdown interrupted work. Raise \
+`shutdown_timeout`, and send only one signal. |
+| `store.failing`, `store.unreadable`, `store.recovered`, `store.corrupt`, `store.stuck`, \
+`store.unwritten`, `node.store_not_closed`, `node.epoch_not_kept`, `node.peers_not_kept` | \
+Check the [disk](monitoring.md#plumtreestorefailing). |
+| `clock.jump`, `clock.jumped`, `clock.corrected` | Check the clock. After `clock.corrected`, \
+publish again what the node sent while its clock was wrong. |
+| `program.refused`, `program.broken`, `program.slow`, `program.error`, `client.waits`, \
+`client.lost`, `client.error` | Check the local [client](clients.md) and its thread limit. |
+| `cert.expiring`, `crl.expiring`, `link.expired`, `files.refused`, `credentials.refused`, \
+`credentials.revoked`, `policy.refused`, `crl.unusable` | Renew or repair the \
+[certificate](certificates.md), CRL or policy. |
+| `log.incomplete` | The [security log](security-log.md#write-failures) cannot be written. \
+Check its disk and directory. |
+| `node.key_unfetched` | Keep a reader of the [private topic](authorization.md#private-topics) \
+running. |
+| `map_file.damaged`, `map_file.unreadable`, `map_file.unsaved` | Check the disk, and see \
+[Shared maps](maps.md#guarantees). |
+| `shared_map.not_loaded` | See [PlumtreeMapNotLoaded](monitoring.md#plumtreemapnotloaded). |
+| `stored.waiting` | Add a current CRL that covers the message's signer, or deny the signer in \
+the policy. |
+| `link.not_admitted`, `link.untrusted`, `revoked.closed`, `stored.revoked`, `call.refused`, \
+`publish.refused`, `key.refused`, `plaintext.refused` | These are expected after a revocation, \
+CA rotation or [policy](authorization.md) change. Otherwise, correct the policy or the sender. \
+|
+| `handshake.rejected`, `limit.hit`, `quota.throttled`, `quota.demoted`, `quota.cut` | A peer \
+was rejected or exceeded a limit. Check what it is running. |
+| `signature.refused`, `peer.strike`, `link.protocol_error`, `bundle.malformed`, \
+`origin.equivocated` | First rule out clock skew, a recent revocation or policy change, an \
+outdated release, and a store copied from another cluster. Then suspect a [stolen \
+key](certificates.md#responding-to-a-stolen-key). |
+| `settings.warning`, `credentials.warning`, `policy.warning`, `dns.slow`, `seeds.unused`, \
+`peers.ignored`, `state_dir.writable`, `http.exposed`, `admin.unavailable`, \
+`admin.unreachable`, `admin.refused`, `request.unanswered`, `node.unsaid`, `stdin.failed`, \
+`stdin.refused`, `stdout.failed`, `print.ended` | Follow the message. |
+| `driver.error`, `node.error`, `net.error`, `http.error`, `store.error`, `tracing.error`, \
+`uncaught` | Report a bug, with the traceback. |"""
+
 
 def render() -> str:
     """Return the text of the page."""
@@ -162,7 +233,7 @@ def render() -> str:
     for section, counters in ((LOSS_SECTION, LOSSES), (DELAY_SECTION, DELAYS)):
         counter_rows = [_counter_row(*counter) for counter in counters.items()]
         sections.append(section.format(table=_table(("Counter", "Meaning", "Fix"), counter_rows)))
-    return "\n\n".join(sections) + "\n"
+    return "\n\n".join([*sections, EVENT_SECTION]) + "\n"
 
 
 def _group(name: str) -> str:

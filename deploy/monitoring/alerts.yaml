@@ -297,6 +297,19 @@ groups:
           runbook: docs/monitoring.md#plumtreecertificateends
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: "Renew the certificate. The node reloads it without a restart."
+      # The node decides when a CRL is overdue, from its lifetime and `health.crl_degraded`.
+      - alert: PlumtreeCrlExpiring
+        expr: plumtree_crl_expiry_timestamp_seconds - time() and plumtree_crl_overdue > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          runbook: docs/monitoring.md#plumtreecrlexpiring
+          summary: >-
+            A CRL on {{ $labels.instance }}
+            {{ if gt $value 0.0 }}expires in {{ $value | humanizeDuration }}{{ else }}has expired{{ end }}
+          description: >-
+            Renew the CRL that `plumtree-quic status` names. With crl_on_stale="closed", the
+            links that depend on it close when it expires.
       - alert: PlumtreeHandshakesRefused
         expr: >-
           sum by (job, instance, reason)

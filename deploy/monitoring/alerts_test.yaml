@@ -262,6 +262,45 @@ tests:
               summary: "The certificate of year expires in 6d 23h 45m 0s"
               description: "Renew the certificate. The node reloads it without a restart."
 
+  - name: an overdue CRL fires until it is renewed, but one that is reissued on time does not
+    interval: 1m
+    input_series:
+      - series: 'plumtree_crl_expiry_timestamp_seconds{job="c", instance="a"}'
+        values: "3600x65 7500x5"
+      - series: 'plumtree_crl_overdue{job="c", instance="a"}'
+        values: "0x52 1x12 0x5"
+      - series: 'plumtree_crl_expiry_timestamp_seconds{job="c", instance="on-time"}'
+        values: "3600x57 7000x13"
+      - series: 'plumtree_crl_overdue{job="c", instance="on-time"}'
+        values: "0x71"
+    alert_rule_test:
+      - eval_time: 52m
+        alertname: PlumtreeCrlExpiring
+        exp_alerts: []
+      - eval_time: 55m
+        alertname: PlumtreeCrlExpiring
+        exp_alerts:
+          - exp_labels: {severity: warning, job: c, instance: a}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreecrlexpiring
+              summary: "A CRL on a expires in 5m 0s"
+              description: >-
+                Renew the CRL that `plumtree-quic status` names. With crl_on_stale="closed", the
+                links that depend on it close when it expires.
+      - eval_time: 63m
+        alertname: PlumtreeCrlExpiring
+        exp_alerts:
+          - exp_labels: {severity: warning, job: c, instance: a}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreecrlexpiring
+              summary: "A CRL on a has expired"
+              description: >-
+                Renew the CRL that `plumtree-quic status` names. With crl_on_stale="closed", the
+                links that depend on it close when it expires.
+      - eval_time: 67m
+        alertname: PlumtreeCrlExpiring
+        exp_alerts: []
+
   - name: a briefly degraded node does not fire, but an unhealthy one does
     interval: 1m
     input_series:

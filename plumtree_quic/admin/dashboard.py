@@ -181,6 +181,8 @@ def view(node: Node, recorder: HistoryRecorder) -> dict[str, Any]:
         "certificate_ends_soon": expires_soon(
             expires_at - time.time(), lifetime_s, node.config.health
         ),
+        "crl_not_after": stats.get("crl_not_after"),
+        "crl_overdue": stats.get("crl_overdue", 0),
         "members": [
             _format_member(member, links.get(member.node_id), member.node_id in active_ids)
             for member in shown_members

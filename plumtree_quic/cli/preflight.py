@@ -56,6 +56,7 @@ from plumtree_quic.net.engine.selection import choose_engine
 from plumtree_quic.net.engine.selftest import self_test
 from plumtree_quic.net.udp import SOCKET_BUFFER_BYTES, open_socket, reaches_socket
 from plumtree_quic.node import Node
+from plumtree_quic.node.expiry import ca_expiries, crl_expiries
 from plumtree_quic.node.instance import bind_first_free, is_address_in_use
 from plumtree_quic.node.state_dir import read_epoch
 from plumtree_quic.node.state_dir_permissions import writable_by_others
@@ -186,6 +187,11 @@ def _check_credentials(settings: Settings) -> Generator[Finding, None, Credentia
             "add the new CA to that file on every node, issue new certificates, then remove the "
             "old CA",
         )
+    anchor_names = {anchor.subject.rfc4514_string() for anchor in credentials.anchors}
+    for ca in ca_expiries(credentials, settings.config.health.certificate_degraded):
+        if ca.is_overdue(now) and ca.name not in anchor_names:
+            message = f"the intermediate CA {ca.name!a} {ca.describe(now)}"
+            yield Finding("CA", Severity.WARNING, message, "renew or rotate it")
     for warning in quic.warnings:
         if isinstance(warning, OversizedChain):
             severity = Severity.FAILURE if settings.config.sign == "all" else Severity.WARNING
@@ -196,7 +202,7 @@ def _check_credentials(settings: Settings) -> Generator[Finding, None, Credentia
     if not any(isinstance(warning, ExposedKey) for warning in quic.warnings):
         yield _passed("key file", f"{settings.node.key} is accessible only to its owner")
     if settings.node.crl is not None:
-        yield from _check_revocation(credentials, settings.node.crl, now)
+        yield from _check_revocation(credentials, settings, now)
     return credentials
 
 
@@ -210,7 +216,7 @@ def _check_expiry(check: str, message: str, remaining: datetime.timedelta, fix: 
 
 
 def _check_revocation(
-    credentials: Credentials, crl: str, now: datetime.datetime
+    credentials: Credentials, settings: Settings, now: datetime.datetime
 ) -> Iterator[Finding]:
     revocation = credentials.revocation
     result = revocation.check(credentials.path, now)
@@ -218,8 +224,17 @@ def _check_revocation(
     for problem in dict.fromkeys(filter(None, problems)):
         is_fatal = result.is_rejected and problem == result.reason
         yield _finding("revocation", Severity.FAILURE if is_fatal else Severity.WARNING, problem)
-    if not any(problems):
-        yield _passed("revocation", f"{crl} is up to date and does not list our certificate")
+    crls = crl_expiries(credentials, settings.config.health.crl_degraded, now)
+    for crl in crls:
+        if crl.is_overdue(now) and crl.not_after >= now:  # `problems` has the stale ones
+            message = f"{crl.file}: the CRL from {crl.name!a} {crl.describe(now)}"
+            fix = "renew it; for a development CA, run `plumtree-quic certs renew --crl --out DIR`"
+            yield Finding("revocation", Severity.WARNING, message, fix)
+    if not any(problems) and not any(crl.is_overdue(now) for crl in crls):
+        message = f"{settings.node.crl} is up to date and does not list our certificate"
+        if crls:
+            message += f"; the CRL from {crls[0].name!a} {crls[0].describe(now)}"
+        yield _passed("revocation", message)
 
 
 def _check_node_settings(settings: Settings) -> Iterator[Finding]:

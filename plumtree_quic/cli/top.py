@@ -23,6 +23,7 @@ from plumtree_quic.admin.control_client import send_request, socket_path
 from plumtree_quic.cli.control import state_dir_option
 from plumtree_quic.cli.flags import json_option
 from plumtree_quic.cli.status import link_table, name_shortener, status_header, stdout_console
+from plumtree_quic.observe.expiry import format_remaining
 from plumtree_quic.observe.histogram import quantile_bound
 
 REFRESH_INTERVAL_S = 1.0
@@ -146,9 +147,8 @@ def render_screen(
         row.append("-" if latency is None else f"≤{latency:g}")
     table.add_row(*row)
 
-    days = (current["stats"]["certificate_not_after"] - time.time()) / 86_400
     member_counts = ", ".join(f"{count} {state}" for state, count in current["members"].items())
-    expiry = Text(f"certificate: {days:,.1f} days left", style="bold red" if days < 7 else "")
+    expiry = _format_expiry(current["stats"])
     links = sorted(current["peers"], key=lambda link: -link["rtt_ms"])
     max_links = max(1, max_links)
     parts: list[RenderableType] = [
@@ -172,3 +172,14 @@ def render_screen(
         style = f"bold {color}" if increase else "dim"
         parts.append(Text(f"{kind}: {loss['count']:,}{suffix} {description}", style=style))
     return Group(*parts)
+
+
+def _format_expiry(stats: dict[str, int]) -> str:
+    """Format the time left. If a renewal is overdue, the health reasons above say so."""
+    parts = []
+    for label, key in (("certificate", "certificate_not_after"), ("CRL", "crl_not_after")):
+        if key in stats:
+            remaining_s = stats[key] - time.time()
+            time_left = f"{format_remaining(remaining_s)} left" if remaining_s > 0 else "expired"
+            parts.append(f"{label}: {time_left}")
+    return "   ".join(parts)

@@ -16,6 +16,7 @@ from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.net.engine.selection import EngineChoice
 from plumtree_quic.node.access import AccessMonitor
 from plumtree_quic.node.events import Events
+from plumtree_quic.node.expiry import ca_expiries, crl_expiries
 from plumtree_quic.node.pubsub.delivery import Delivery
 from plumtree_quic.node.reload import Reloader
 from plumtree_quic.observe.callback_health import CallbackIssue
@@ -317,6 +318,8 @@ class NodeStatus:
             not_before=cert.not_valid_before_utc,
             not_after=cert.not_valid_after_utc,
             expiring_ca=format_name(cert.subject) if cert != credentials.leaf else "",
+            other_cas=ca_expiries(credentials, self._config.health.certificate_degraded),
+            crls=crl_expiries(credentials, self._config.health.crl_degraded, utc_now),
             rejected_signers=self._linked_rejected_signers(),
             utc_now=utc_now,
             clocks_ahead=ahead,
@@ -356,7 +359,18 @@ class NodeStatus:
             "files_unusable": int(bool(self._reloader.disk_error)),
             "certificate_not_before": int(cert.not_valid_before_utc.timestamp()),
             "certificate_not_after": int(cert.not_valid_after_utc.timestamp()),
+            **self._crl_stats(),
             "members_missing": self._partitions.lost_count,  # lost in a suspected partition
+        }
+
+    def _crl_stats(self) -> dict[str, int]:
+        now = datetime.datetime.now(datetime.UTC)
+        crls = crl_expiries(self._quic.credentials, self._config.health.crl_degraded, now)
+        if not crls:
+            return {}
+        return {
+            "crl_not_after": int(crls[0].not_after.timestamp()),
+            "crl_overdue": sum(crl.is_overdue(now) for crl in crls),
         }
 
     def _message_stats(self) -> dict[str, int]:

@@ -6,7 +6,7 @@ Plumtree graft.
 """
 
 import datetime
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from enum import Enum
 from operator import itemgetter
 
@@ -16,6 +16,7 @@ from plumtree_quic.config import HealthConfig
 from plumtree_quic.ids import NodeId
 from plumtree_quic.observe.access import AccessProblem, describe_problems
 from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.observe.expiry import CERTIFICATE_WARNING_FRACTION, Expiry, format_remaining
 from plumtree_quic.observe.partition import format_members
 from plumtree_quic.observe.publish_stall import Bottleneck
 from plumtree_quic.proto.membership.local_health import MAX_SCORE
@@ -26,11 +27,8 @@ MIN_BUNDLES = 50
 # At this Lifeguard local health score, failure detection is seven times slower. Not tuned, but high
 # enough that one refuted suspicion or one half-second callback does not alert an operator.
 LOCAL_HEALTH_DEGRADED = 6
-# Cap the expiry thresholds at 1/4 and 1/20 of a certificate's lifetime, so that short-lived
-# certificates are not reported before they are due for renewal. cert-manager renews when a third of
-# the lifetime remains, and SPIRE when half remains.
-LIFETIME_DIVISOR_DEGRADED = 4
-LIFETIME_DIVISOR_UNHEALTHY = 20
+# A certificate or CRL makes the node unhealthy only in this last part of its warning period.
+UNHEALTHY_WARNING_FRACTION = 1 / 5
 # Report a subscription when this fraction of its buffer is full and its oldest message is UNREAD_S
 # old. This warns well before an overflow but ignores short bursts. Neither value is tuned.
 UNREAD_FRACTION_DEGRADED = 0.05
@@ -140,6 +138,8 @@ class NodeSnapshot(DriverSnapshot):
         access_problems: the topics that a policy or a missing key keeps from this node.
         not_before, not_after: the validity of the node's certificate, or of a CA that is due first.
         expiring_ca: the name of that certificate, unless it is the node's own.
+        other_cas: the remaining CAs in the node's chain.
+        crls: the CRLs that need renewing, most urgent first.
         rejected_signers: the linked members whose signatures this node keeps rejecting.
         clocks_ahead, clocks_behind: nodes whose clocks are more than a minute off from this one.
         non_members: the nodes in `clocks_ahead` or `clocks_behind` that are not live members.
@@ -177,6 +177,8 @@ class NodeSnapshot(DriverSnapshot):
     not_before: datetime.datetime
     not_after: datetime.datetime
     expiring_ca: str = ""
+    other_cas: Sequence[Expiry] = ()
+    crls: Sequence[Expiry] = ()
     rejected_signers: tuple[NodeId, ...] = ()
     utc_now: datetime.datetime
     clocks_ahead: tuple[NodeId, ...] = ()
@@ -256,7 +258,11 @@ def _partition(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Findi
 
 def expires_soon(remaining_s: float, lifetime_s: float, limits: HealthConfig) -> bool:
     """Return whether a certificate is overdue for renewal."""
-    return remaining_s < min(limits.certificate_degraded, lifetime_s / LIFETIME_DIVISOR_DEGRADED)
+    return remaining_s < min(limits.certificate_degraded, lifetime_s * CERTIFICATE_WARNING_FRACTION)
+
+
+def _is_imminent(remaining_s: float, warning_s: float, limits: HealthConfig) -> bool:
+    return remaining_s < min(limits.certificate_unhealthy, warning_s * UNHEALTHY_WARNING_FRACTION)
 
 
 def _certificate(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
@@ -275,14 +281,36 @@ def _certificate(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Find
     date = f"{snapshot.not_after:%Y-%m-%d %H:%M} UTC"
     if remaining_s <= 0:
         yield _unhealthy(f"this node's certificate expired on {date}: {hint}")
-    elif remaining_s < min(limits.certificate_unhealthy, lifetime_s / LIFETIME_DIVISOR_UNHEALTHY):
-        yield _unhealthy(
-            f"this node's certificate expires in {remaining_s / 60:.0f} minutes, on {date}: {hint}"
-        )
     elif expires_soon(remaining_s, lifetime_s, limits):
-        days = remaining_s / 86_400
-        remaining = f"{days:.1f} days" if days >= 1 else f"{remaining_s / 3600:.1f} hours"
-        yield _degraded(f"this node's certificate expires in {remaining}, on {date}: {hint}")
+        is_imminent = _is_imminent(remaining_s, lifetime_s * CERTIFICATE_WARNING_FRACTION, limits)
+        remaining = format_remaining(remaining_s)
+        reason = f"this node's certificate expires in {remaining}, on {date}: {hint}"
+        yield _unhealthy(reason) if is_imminent else _degraded(reason)
+    for ca in snapshot.other_cas:
+        if ca.is_overdue(snapshot.utc_now):
+            yield _degraded(
+                f"this node's CA {ca.name!a} {ca.describe(snapshot.utc_now)}: renew or rotate it"
+            )
+
+
+def _crls(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
+    """Report the most urgent CRL. There can be hundreds, and they often expire together."""
+    now = snapshot.utc_now
+    overdue = [crl for crl in snapshot.crls if crl.is_overdue(now)]
+    if not overdue:
+        return
+    critical = [
+        crl
+        for crl in overdue
+        if crl.isolates_node and _is_imminent(crl.remaining_s(now), crl.warning_s, limits)
+    ]
+    crl = (critical or overdue)[0]
+    reason = f"the CRL from {crl.name!a} {crl.describe(now)}: renew {crl.file}"
+    if crl.isolates_node:
+        reason += ", because crl_on_stale is 'closed' and every link depends on it"
+    if len(overdue) > 1:
+        reason += f" ({len(overdue)} CRLs are overdue; the log names them)"
+    yield _unhealthy(reason) if critical else _degraded(reason)
 
 
 def _signatures(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
@@ -511,6 +539,7 @@ _RULES: tuple[Callable[[NodeSnapshot, HealthConfig], Iterator[_Finding]], ...] =
     _compatibility,
     _partition,
     _certificate,
+    _crls,
     _signatures,
     _watched_files,
     _access,

@@ -29,6 +29,9 @@ MAX_CRLS = 1_024
 # Ed25519 has no separate hash.
 _STRONG_HASHES = (hashes.SHA256, hashes.SHA384, hashes.SHA512, type(None))
 _REMOVE_FROM_CRL = x509.CRLReason(x509.ReasonFlags.remove_from_crl)
+_NEXT_CRL_PUBLISH = x509.ObjectIdentifier("1.3.6.1.4.1.311.21.4")
+# The extension holds a UTCTime or a GeneralizedTime. The keys are their DER tags and lengths.
+_TIME_FORMATS = {b"\x17\x0d": "%y%m%d%H%M%S%z", b"\x18\x0f": "%Y%m%d%H%M%S%z"}
 
 
 @attrs.define(eq=False, repr=False)
@@ -41,6 +44,7 @@ class Crl:
         key_id: The authority key identifier, if present.
         scope: The issuing distribution point, if present.
         number: The CRL number, or 0.
+        next_publish: When the CA plans to reissue it. Microsoft's CA (AD CS) announces this.
         defect: Why this CRL cannot prove that an unlisted certificate is unrevoked, or "". The
             revocations that it does list still apply.
         serials: The serial numbers that it revokes or puts on hold.
@@ -57,6 +61,7 @@ class Crl:
     number: int
     last_update: datetime.datetime
     next_update: datetime.datetime | None
+    next_publish: datetime.datetime | None
     defect: str
     serials: frozenset[int] = attrs.field(repr=False)
     series: object = attrs.field(repr=False)
@@ -82,6 +87,7 @@ class Crl:
             number=crl_number(crl),
             last_update=crl.last_update_utc,
             next_update=crl.next_update_utc,
+            next_publish=_next_publish(crl),
             defect=defect,
             serials=serials,
             series=(scope.public_bytes() if scope is not None else b"", defect),
@@ -93,6 +99,11 @@ class Crl:
     def issue_order(self) -> tuple[datetime.datetime, int]:
         """A sort key, oldest first. Dates are in whole seconds, so the CRL number breaks ties."""
         return self.last_update, self.number
+
+    @property
+    def stale_at(self) -> datetime.datetime:
+        """When the CRL becomes stale. Without nextUpdate, it is stale from the start."""
+        return self.next_update or self.last_update
 
     def is_signed_by(self, ca: x509.Certificate) -> bool:
         """Whether the key of `ca` signed this CRL."""
@@ -237,7 +248,7 @@ def _read_contents(path: Path, timeout_s: float) -> list[tuple[str, bytes]]:
     except FileNotFoundError as error:
         raise CredentialsError(
             f"{error.filename or path} (crl_path) does not exist; for a development CA, run: "
-            "plumtree-quic certs revoke --out DIR"
+            "plumtree-quic certs renew --crl --out DIR"
         ) from None
     except OSError as error:
         raise CredentialsError(f"{path} (crl_path) cannot be read: {error.strerror}") from None
@@ -279,6 +290,14 @@ def _distribution_point_names(
     point: x509.DistributionPoint | x509.IssuingDistributionPoint,
 ) -> set[object]:
     return {point.relative_name} if point.relative_name else set(point.full_name or ())
+
+
+def _next_publish(crl: x509.CertificateRevocationList) -> datetime.datetime | None:
+    try:
+        der = crl.extensions.get_extension_for_oid(_NEXT_CRL_PUBLISH).value.public_bytes()
+        return datetime.datetime.strptime(der[2:].decode(), _TIME_FORMATS[der[:2]])
+    except (x509.ExtensionNotFound, KeyError, ValueError):
+        return None
 
 
 def _find_defect(crl: x509.CertificateRevocationList) -> str:

@@ -1,12 +1,12 @@
 """Applies the rule in ca_versions.py to the chain that a node sends, and to a chain's expiry."""
 
 import datetime
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from operator import attrgetter
 
 from cryptography import x509
 
-from plumtree_quic.security.ca_versions import choose_path
+from plumtree_quic.security.ca_versions import choose_path, last_version
 from plumtree_quic.security.identity import choose_chain, paths_of
 from plumtree_quic.security.revocation import Revocation
 
@@ -45,3 +45,16 @@ def first_to_expire(
             break
         cert = min(successor.path.to_anchor, key=_not_after)
     return cert
+
+
+def cas_to_renew(
+    path: Sequence[x509.Certificate],
+    chain_der: Sequence[bytes],
+    anchors: Sequence[x509.Certificate],
+) -> Iterator[x509.Certificate]:
+    """Yield the last known version of each CA in `path`, up to its first trust anchor."""
+    known = (*anchors, *map(x509.load_der_x509_certificate, chain_der))
+    for ca in path[1:]:
+        yield last_version(ca, known)
+        if ca in anchors:
+            return

@@ -68,6 +68,7 @@ class Revocation:
         unusable: The subset of `problems` that would cause a restarted node to miss revocations.
         unread: Error messages by file name, for damaged files that have never been parsed
             successfully. Such a file might revoke any certificate, so no chain counts as good.
+        retained: The subset of `crls` that is no longer in the files.
     """
 
     crls: tuple[Crl, ...] = ()
@@ -76,6 +77,7 @@ class Revocation:
     problems: tuple[str, ...] = ()
     unusable: tuple[str, ...] = ()
     unread: dict[str, str] = attrs.field(factory=dict)
+    retained: frozenset[Crl] = frozenset()
     _is_configured: bool = False
     # CAs that were removed from ca_path at run time. Their CRLs may then be dropped as well.
     _retired: frozenset[CaId] = frozenset()
@@ -216,6 +218,7 @@ class Revocation:
             problems=tuple(dict.fromkeys((*unusable, *warnings))),
             unusable=tuple(unusable),
             unread={name: damaged[name] for name in damaged if name not in previously_read},
+            retained=frozenset(crls).difference(*(file.crls for file in files)),
             is_configured=True,
             retired=retired,
         )

@@ -69,6 +69,7 @@ PRESET_VALUES = {
             repair_rate_degraded=0.5,
             loop_lag_degraded=2.0,
             certificate_degraded=604_800.0,
+            crl_degraded=604_800.0,
             certificate_unhealthy=3_600.0,
         ),
     )
@@ -183,6 +184,7 @@ INVALID_NESTED = {
     (HealthConfig, "min_peers_degraded"): (-1, 257),
     (HealthConfig, "repair_rate_degraded"): (-0.1, 1.1),
     (HealthConfig, "loop_lag_degraded"): (0, 3_601),
+    (HealthConfig, "crl_degraded"): (-1, 367 * 86_400),
     (HealthConfig, "certificate_degraded"): (-1, 367 * 86_400),
     (HealthConfig, "certificate_unhealthy"): (-1, 367 * 86_400),
 }

@@ -8,7 +8,7 @@ import pytest
 
 import plumtree_quic
 from plumtree_quic.config import PROTOCOL_PATHS, NodeSettings
-from tests.docs.test_monitoring_page import first_column, section
+from tests.docs.test_monitoring_page import first_column
 from tests.rigs.pages import ROOT, anchors, page_id
 from tests.rigs.source import PACKAGE, flags_of, metrics, scan
 
@@ -64,8 +64,8 @@ def test_unknown_log_event_is_detected():
     assert unknown_events("see `store.failing` and `store.bogus` in its log") == {"store.bogus"}
 
 
-def test_monitoring_page_lists_every_log_event():
-    named = first_column(section("Logging"))
+def test_metrics_page_lists_every_log_event():
+    named = first_column(text_at("docs/metrics.md").partition("\n## Log events\n")[2])
     assert len(named) == len(set(named))
     assert set(named) == scan().events
 

@@ -5,10 +5,10 @@ import contextlib
 
 import pytest
 
-from plumtree_quic import RemoteError, SqliteStore
+from plumtree_quic import Node, PlumtreeConfig, QuicConfig, RemoteError, SqliteStore
 from plumtree_quic.admin.http import HttpServer
 from tests.rigs.nodes import node, running
-from tests.rigs.pki import utc
+from tests.rigs.pki import crl, utc
 from tests.rigs.waiting import WAIT_S, until
 
 # Only "orders" has this policy.
@@ -76,7 +76,11 @@ async def incident(pki, folder):
     policy = folder / "policy.toml"
     policy.write_text(POLICY)
     cert = pki.node("orders", not_after=utc(days=90))
-    orders = node(pki, cert=cert, policy=policy, store=SqliteStore(folder / "messages.db"))
+    (folder / "ca.crt").write_bytes(pki.ca_pem)
+    (folder / "ca.crl").write_bytes(crl(pki, next_update=utc(days=21)))
+    quic = QuicConfig(*cert.write(folder, "orders"), folder / "ca.crt", crl_path=folder / "ca.crl")
+    store = SqliteStore(folder / "messages.db")
+    orders = Node(quic, PlumtreeConfig.lan(), listen="127.0.0.1:0", policy=policy, store=store)
     shop = Shop(orders, node(pki, "web"), node(pki, "mallory"))
     async with running(orders, shop.web, shop.mallory), contextlib.AsyncExitStack() as stack:
         stack.callback(shop.gate.set)

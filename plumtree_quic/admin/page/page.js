@@ -156,22 +156,31 @@ function problemCards(backlogs) {
   ];
 }
 
+function expiryCard() {
+  const timeLeft = (end) => (end > view.at ? duration(end - view.at) : "expired");
+  const date = new Date(view.certificate_ends * 1000).toISOString().slice(0, 10);
+  const card = metricCard("Certificate expires in", timeLeft(view.certificate_ends), `on ${date}`,
+    { isWarning: view.certificate_ends_soon });
+  if (view.crl_not_after) {
+    const prefix = view.crl_not_after > view.at ? "CRL expires in" : "CRL";
+    card.append(element("dd", { class: view.crl_overdue ? "muted warning" : "muted" },
+      `${prefix} ${timeLeft(view.crl_not_after)}`));
+  }
+  return card;
+}
+
 function metricCards() {
   const { rates, latency_ms: { half: p50, most: p99 } } = view;
   const links = view.members.filter((member) => member.link);
   const active = links.filter((member) => member.link.carries).length;
-  const remainingSeconds = view.certificate_ends - view.at;
   const notAlive = view.members_known - view.members_alive;
-  const expiryDate = new Date(view.certificate_ends * 1000).toISOString().slice(0, 10);
   return [
     metricCard("Members alive", number(view.members_alive),
       notAlive ? `${number(notAlive)} suspect, failed or departed`
         : view.members_known > 1 ? "no members missing" : "no other members known"),
     metricCard("Links", number(links.length),
       `${number(active)} active, ${number(links.length - active)} on standby`),
-    metricCard("Certificate expires in",
-      remainingSeconds > 0 ? duration(remainingSeconds) : "expired",
-      `on ${expiryDate}`, { isWarning: view.certificate_ends_soon }),
+    expiryCard(),
     metricCard("Latency p50", p50 === null ? "–" : `≤ ${milliseconds(p50)}`,
       p50 === null ? "no messages in the last minute"
         : p99 === null ? "last minute"
