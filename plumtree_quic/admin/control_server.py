@@ -224,18 +224,7 @@ class ControlServer:
             case "reload":
                 # Parse the CRLs in a thread first, so that the reload does not block the loop.
                 await asyncio.shield(lifecycle_of(node).read_crls())
-                reloaded = node.reload_credentials()
-                if crl_problems := lifecycle_of(node).credentials.revocation.unusable:
-                    raise ConfigError("; ".join(crl_problems))
-                expires_at = node.stats()["certificate_not_after"]
-                not_after = datetime.datetime.fromtimestamp(expires_at, datetime.UTC).isoformat()
-                fingerprint = lifecycle_of(node).credentials.leaf.fingerprint(SHA256()).hex()
-                return {
-                    "reloaded": reloaded,
-                    "not_after": not_after,
-                    "sha256": fingerprint,
-                    "cas": _trusted_cas(node),
-                }
+                return _reload(node)
             case "forget_group":
                 return {"abandoned": node.forget_group(request.get("group", ""))}
             case "drain":
@@ -347,6 +336,35 @@ def _encode_reply(reply: Reply) -> dict[str, Any]:
     if reply.error is not None:
         return {"origin": reply.origin, "error": str(reply.error)}
     return {"origin": reply.origin, "payload": base64.b64encode(reply.payload).decode()}
+
+
+def _reload(node: Node) -> dict[str, Any]:
+    """Reload the policy and the credentials. An error in one does not hold back the other."""
+    lifecycle = lifecycle_of(node)
+    problems: list[str] = []
+    changed = []
+    for name, reload in (("policy", node.reload_policy), ("credentials", node.reload_credentials)):
+        try:
+            if reload():
+                changed.append(name)
+        except ConfigError as error:
+            problems.append(str(error))
+    if problems:
+        problems += (f"reloaded only the {name}" for name in changed)
+    problems += lifecycle.credentials.revocation.unusable
+    if problems:
+        raise ConfigError("; ".join(problems))
+    expires_at = node.stats()["certificate_not_after"]
+    response = {
+        "reloaded": "credentials" in changed,
+        "not_after": datetime.datetime.fromtimestamp(expires_at, datetime.UTC).isoformat(),
+        "sha256": lifecycle.credentials.leaf.fingerprint(SHA256()).hex(),
+        "cas": _trusted_cas(node),
+    }
+    if policy := lifecycle.describe_policy():
+        warnings = lifecycle.running().driver.policy.warnings
+        response["policy"] = policy | {"reloaded": "policy" in changed, "warnings": warnings}
+    return response
 
 
 def _trusted_cas(node: Node) -> list[dict[str, str]]:

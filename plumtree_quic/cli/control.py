@@ -207,22 +207,26 @@ def describe(state_dir: str, as_json: bool, data: dict[str, str]) -> None:
 @state_dir_option
 @json_option
 def reload(state_dir: str, as_json: bool) -> None:
-    """Reload a node's certificate, key, CA and revocation lists.
+    """Reload a node's certificate, key, CA, revocation lists and policy.
 
     The node already checks these files once per second; this command reloads them now and reports
-    the result. If the new files are invalid, the node keeps its current credentials, and the
+    the result. If a file is invalid, the node keeps its current credentials or policy, and the
     command prints the reason and exits with 1.
 
     The output includes abbreviated SHA-256 fingerprints of the certificate and CAs in use. Compare
-    them with the output of `plumtree-quic certs inspect`.
+    them with the output of `plumtree-quic certs inspect`. With a policy file, it also includes the
+    policy digest that `plumtree-quic members` shows.
     """
     response = send_request(socket_path(state_dir), {"op": "reload"})
     if as_json:
         click.echo(json.dumps(response))
     else:
+        policy = response.get("policy")  # absent without a policy file, and up to 0.4.0
         outcome = "unchanged: these files are already loaded"
         if response["reloaded"]:
             outcome = "reloaded"
+        elif policy and policy["reloaded"]:
+            outcome = "reloaded the policy"
         click.echo(f"{outcome}; the certificate in use expires {response['not_after']}")
         if sha256 := response.get("sha256"):  # not reported by 0.1.0 nodes
             click.echo(f"certificate in use: SHA-256 {sha256[:FINGERPRINT_DIGITS]}")
@@ -230,6 +234,10 @@ def reload(state_dir: str, as_json: bool) -> None:
             # The CA's subject name is untrusted and may contain terminal escape sequences.
             subject = escape(ca["subject"], ascii_only=True)
             click.echo(f"CA in use: {subject}, SHA-256 {ca['sha256'][:FINGERPRINT_DIGITS]}")
+        if policy:
+            click.echo(f"policy in use: {escape(policy['file'])}, digest {policy['policy_digest']}")
+            for warning in policy["warnings"]:
+                click.echo(f"warning: {escape(warning)}", err=True)
 
 
 @click.command("forget-group")

@@ -189,6 +189,9 @@ class _ReloadLogger(Delegate):
             _log(text, logging.WARNING, event="files.refused")
         elif kind == "policy.changed":
             _log("reloaded the policy", event="files.taken")
+        elif kind == "policy.refused":
+            text = "keeping the previous policy; fix the policy file before restarting"
+            _log(text, logging.WARNING, event="files.refused")
 
 
 async def _run(

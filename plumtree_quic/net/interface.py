@@ -118,6 +118,11 @@ class EndpointDelegate(Protocol):
     def is_revoked(self, path: Sequence[x509.Certificate], peer: NodeId) -> bool:
         """Return whether a certificate path (leaf first) or its identity is revoked."""
 
+    def explain_rejection(
+        self, path: Sequence[x509.Certificate], peer: NodeId, key_id: bytes
+    ) -> dict[str, str]:
+        """Return why `is_revoked` or `admit` rejects a peer, as fields for the security log."""
+
     def validate_hello(self, hello: Hello, now: float) -> tuple[Hello, str]:
         """Return `hello` without its unverified parts, and a rejection reason ("" to accept it)."""
 

@@ -1,8 +1,7 @@
 """Counts failed handshakes by reason, logs them, and turns failed dials into helpful errors.
 
 A handshake here covers both TLS and the Hello frames that the two nodes exchange right after it.
-Unauthenticated peers can trigger rejections at will, so the security log is limited to ten lines
-per minute for each kind of event. Every rejection is counted, even if it is not logged.
+Every rejection becomes a security event. security/audit_limits.py limits their rate.
 """
 
 from collections.abc import Callable
@@ -16,11 +15,17 @@ from plumtree_quic.errors import IdentityError, LinkError, PlumtreeError, escape
 from plumtree_quic.ids import NodeId
 from plumtree_quic.net.interface import Counters, DialFailed, Event, SecurityEvent
 from plumtree_quic.net.link import CloseCode, Link
-from plumtree_quic.rates import Throttle
 from plumtree_quic.security.credentials import Credentials
-from plumtree_quic.security.identity import OWN_IDENTITY, UNSUPPORTED_KEY, Alert, Step
+from plumtree_quic.security.identity import (
+    NOT_ADMITTED,
+    OWN_IDENTITY,
+    REVOKED,
+    UNSUPPORTED_KEY,
+    Alert,
+    Step,
+    parse_identity,
+)
 
-MAX_LOG_LINES_PER_MINUTE = 10
 # Close reasons that peers compare verbatim, so they must not be reworded.
 # Only one of the two nodes has message signing enabled.
 SIGNING_MISMATCH = "one side signs, the other not"
@@ -53,58 +58,69 @@ _ALERT_NAMES = {number: name.lower() for name, number in vars(Alert).items() if 
 
 @attrs.define(eq=False, repr=False)
 class Rejections:
-    """Reports failed handshakes through `emit`, and counts them by reason in `counts`."""
+    """Reports failed handshakes through `emit`, and counts them by reason in `counts`.
+
+    A TLS failure has only the vague reason that is safe to tell the peer. `explain` returns the
+    real one for a peer that the CRLs, the policy or a ban have rejected.
+    """
 
     _local_id: NodeId
     _credentials: Callable[[], Credentials]
     _handshake_timeout_s: float
     _counters: Counters
     _emit: Callable[[Event], None]
-    _throttle: Throttle = attrs.field(factory=lambda: Throttle(60.0, MAX_LOG_LINES_PER_MINUTE))
+    _explain: Callable[[Link, NodeId], dict[str, str]]
     counts: dict[str, int] = attrs.field(factory=lambda: dict.fromkeys(REJECTION_REASONS, 0))
 
-    def record_failed_handshake(self, link: Link, now: float) -> None:
+    def record_failed_handshake(self, link: Link) -> None:
         """Count and log a link that ended before the Hello exchange completed."""
         failure = link.engine.failure
         if failure is not None:
             self._counters.rejected += 1
             self.counts[failure.step.label] += 1
             if failure.reason == OWN_IDENTITY:
-                # The peer presented our own identity, so our private key may have been copied. This
-                # event has its own rate limit, so other rejections cannot crowd it out.
-                self._log_identity_conflict(link, now)
-            if self._throttle.allow(now, "handshake.rejected"):
-                fields = {
-                    "step": int(failure.step),
-                    "alert": failure.alert,
-                    "reason": failure.reason,
-                }
-                self._log_rejection(link, fields | {"detail": _sanitize(failure.detail)})
+                # The peer presented our own identity, so our private key may have been copied.
+                self._log_identity_conflict(link)
+            fields = {
+                "step": int(failure.step),
+                "alert": failure.alert,
+                "reason": failure.reason,
+                "detail": _sanitize(failure.detail),
+            }
+            self._log_rejection(link, fields | self._explain_failure(link))
         elif link.close_code in _REASON_BY_CLOSE_CODE and not link.closed_by_peer:
             self.counts[_REASON_BY_CLOSE_CODE[link.close_code]] += 1
-            if self._throttle.allow(now, "handshake.rejected"):
-                self._log_rejection(link, {"reason": link.close_reason})
+            fields = {"reason": link.close_reason}
+            if link.close_code == CloseCode.WRONG_CLUSTER and link.hello is not None:
+                ours = self._credentials().cluster
+                fields |= {"cause": f"the peer is in cluster {link.hello.cluster!a}, not {ours!a}"}
+            self._log_rejection(link, fields)
         elif link.alert is not None or link.close_code in _REASON_BY_CLOSE_CODE:
             self.counts["by_peer"] += 1
             if link.alert is not None and link.engine.peer_id == self._local_id:
                 # The peer shares our identity and runs an older release, which never allows that.
-                self._log_identity_conflict(link, now)
+                self._log_identity_conflict(link)
 
-    def log_limit_hit(self, address: Address, limit: str, now: float) -> None:
+    def log_limit_hit(self, address: Address, limit: str) -> None:
         """Log that a connection from `address` was refused. `limit` names the limit it exceeded."""
-        if self._throttle.allow(now, "limit.hit"):
-            fields: dict[str, object] = {"address": join_address(*address), "what": limit}
-            self._emit(SecurityEvent("limit.hit", fields))
+        self._emit(SecurityEvent("limit.hit", {"address": join_address(*address), "what": limit}))
 
-    def _log_identity_conflict(self, link: Link, now: float) -> None:
-        if self._throttle.allow(now, "identity.conflict"):
-            address = join_address(*link.address)
-            self._emit(SecurityEvent("identity.conflict", {"address": address}))
+    def _log_identity_conflict(self, link: Link) -> None:
+        self._emit(SecurityEvent("identity.conflict", {"address": join_address(*link.address)}))
+
+    def _explain_failure(self, link: Link) -> dict[str, str]:
+        failure = link.engine.failure
+        peer = _proven_identity(link)
+        if peer is None or failure is None or failure.reason not in (REVOKED, NOT_ADMITTED):
+            return {}
+        return self._explain(link, peer)
 
     def _log_rejection(self, link: Link, details: dict[str, object]) -> None:
         address = join_address(*link.address)
         certificate_fields = _certificate_fields(link.engine.peer_certificates)
         fields = {**details, "address": address, "dialled": link.dialed, **certificate_fields}
+        if peer := _proven_identity(link):
+            fields = {"peer": peer, **fields}
         self._emit(SecurityEvent("handshake.rejected", fields))
 
     def make_dial_failed_event(self, link: Link) -> DialFailed:
@@ -119,6 +135,8 @@ class Rejections:
         address = join_address(*link.address)
         failure = link.engine.failure
         if failure is not None:
+            explanation = self._explain_failure(link)
+            reason = explanation.get("reason", failure.reason)
             hint = failure.step.fix
             if failure.reason == OWN_IDENTITY:
                 hint = "give every node its own certificate"
@@ -126,7 +144,7 @@ class Rejections:
                 hint = "upgrade the peer, or use a P-256 key"
             return IdentityError(
                 f"rejected {address} at step {failure.step} of the certificate check: "
-                f"{failure.reason} ({hint})"
+                f"{reason} ({hint})"
             )
         if link.alert is not None and link.engine.peer_id == self._local_id:
             return IdentityError(
@@ -202,6 +220,14 @@ def _is_incompatible(link: Link) -> bool:
     return link.alert is not None or link.close_code in _INCOMPATIBLE_CODES or too_many_instances
 
 
+def _proven_identity(link: Link) -> NodeId | None:
+    """Return the peer's identity if it has shown that it holds a certificate from a trusted CA."""
+    failure = link.engine.failure
+    if failure is not None and failure.step in (Step.REVOCATION, Step.ADMISSION):
+        return parse_identity(link.engine.peer_certificates[0], None)
+    return link.authenticated_id
+
+
 def _certificate_fields(certificates: tuple[x509.Certificate, ...]) -> dict[str, object]:
     """Return log fields that describe the peer's unverified leaf certificate."""
     if not certificates:
@@ -217,7 +243,7 @@ def _certificate_fields(certificates: tuple[x509.Certificate, ...]) -> dict[str,
         names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         uris = names.get_values_for_type(x509.UniformResourceIdentifier)
         fields["identities"] = _sanitize(" ".join(uris))
-    except (ValueError, x509.ExtensionNotFound, x509.DuplicateExtension):
+    except (ValueError, TypeError, KeyError, x509.ExtensionNotFound, x509.DuplicateExtension):
         # Omit fields that cannot be parsed; the fingerprint still identifies the certificate.
         pass
     return fields

@@ -70,7 +70,9 @@ class Events:
     def __init__(self, callbacks: Callbacks, security_log: Path | None) -> None:
         self._callbacks = callbacks
         try:
-            self._audit = AuditLog(security_log, lambda: time.time_ns() // 1_000_000)
+            self._audit = AuditLog(
+                security_log, lambda: time.time_ns() // 1_000_000, self._on_security_record
+            )
         except OSError as error:
             raise ConfigError(
                 f"security_log {str(security_log)!r} cannot be written: {error.strerror}"
@@ -139,15 +141,19 @@ class Events:
 
     def emit_security(self, kind: str, fields: dict[str, object]) -> None:
         """Emit a security event, rate-limited per source and kind."""
-        audit_entry = self._audit.record(kind, fields, time.monotonic())
-        if audit_entry is None:
-            return
+        self._audit.record(kind, fields, time.monotonic())
+
+    def flush_security(self) -> None:
+        """Report the security events that were suppressed. Call once a second."""
+        self._audit.flush(time.monotonic())
+
+    def _on_security_record(self, kind: str, fields: dict[str, object]) -> None:
         # Repeat the fields in the message, because plain-text logs show nothing else.
         details = ", ".join(f"{name}={value}" for name, value in fields.items())
         # Prefix the keys: `logging` rejects LogRecord attribute names such as "name" or "args".
         extra = {f"security_{name}": value for name, value in fields.items()}
-        if audit_entry.suppressed:
-            extra["suppressed"] = audit_entry.suppressed
+        if "suppressed" in fields:
+            extra["suppressed"] = extra.pop("security_suppressed")
         level = logging.INFO if kind in OPERATOR_EVENTS else logging.WARNING
         logger.log(level, "security event: %s (%s)", kind, details, extra={"event": kind, **extra})
         self._callbacks.call("on_security_event", kind, fields)
@@ -163,7 +169,8 @@ class Events:
         self._callbacks.errors = 0
 
     def close(self, error: PlumtreeError | None) -> None:
-        """End all `Node.events` iterators, making them raise `error` if it is set."""
+        """Flush the security log, and end all `Node.events` iterators with `error`, if set."""
+        self._audit.flush(time.monotonic(), is_final=True)
         self._is_closed = True
         self._error = error
         self._waiters.wake()

@@ -11,14 +11,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import attrs
-from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from plumtree_quic.config.textfiles import read_text
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import ConfigError
+from plumtree_quic.node.expiry import WEEK_S, ExpiryWarnings
 from plumtree_quic.security.credentials import QuicConfig
-from plumtree_quic.security.policy import Policy
+from plumtree_quic.security.policy import Policy, log_warnings
 from plumtree_quic.security.policy_file import MAX_POLICY_BYTES
 from plumtree_quic.wire.signed import POLICY_DIGEST_BYTES
 
@@ -26,12 +26,6 @@ logger = logging.getLogger("plumtree_quic")
 
 SecurityEvent = tuple[str, dict[str, object]]
 """A security event's kind and fields."""
-
-# Warn a week, a day and an hour before the node's certificate or one of its CAs expires.
-EXPIRY_WARNINGS_S = (7 * 86_400, 86_400, 3_600)
-# Do not warn while more than this fraction of the certificate's lifetime remains. Some CAs issue
-# certificates that last only hours or days, and renew them with a third to a half of that left.
-EXPIRY_WARNING_FRACTION = 0.25
 
 
 def _keep_topics_private(policy: Policy, previous: Policy) -> Policy:
@@ -67,6 +61,7 @@ class Reloader:
         quic: QuicConfig,
         policy: Policy | str | os.PathLike[str] | None,
         require_private: tuple[str, ...] = (),
+        crl_warning_s: float = WEEK_S,
     ) -> None:
         self._quic = quic
         self._require_private = require_private
@@ -74,6 +69,7 @@ class Reloader:
         self._policy_text = ""
         self.policy = Policy.default(quic.node_id)
         if isinstance(policy, Policy):
+            log_warnings(policy)
             self.policy = policy
         elif policy is not None:
             self._policy_path = Path(policy).absolute()
@@ -82,7 +78,7 @@ class Reloader:
         self.policy.check_requirement(require_private)
         self.generation = 0
         self.revocation_reason = ""
-        self._reported_expiry_warnings: set[int] = set()
+        self._expiry_warnings = ExpiryWarnings(crl_warning_s)
         self._stale_crls: tuple[str, ...] = ()
         self._crl_warnings: set[str] = set()
         # The file state seen at the last poll, and the state that was last rejected.
@@ -128,6 +124,16 @@ class Reloader:
             "its signatures; replace the certificate and send the message again"
         )
 
+    def describe_policy(self) -> dict[str, object]:
+        """Return the policy's file and digests, or {} if it did not come from a file."""
+        if self._policy_path is None:
+            return {}
+        return {
+            "file": str(self._policy_path),
+            "policy_digest": self.digest.hex(),
+            "rules_sha256": self.policy.digest.hex(),
+        }
+
     def start(self, driver: Driver) -> Iterator[SecurityEvent]:
         """Report any problems with the credentials at startup."""
         self.generation = self._quic.credentials.generation
@@ -136,11 +142,10 @@ class Reloader:
 
     def poll(self, driver: Driver) -> Iterator[SecurityEvent]:
         """Apply changed files. Report an invalid file once, after it fails two polls in a row."""
-        yield from self._check_expiry(self._quic.credentials.first_to_expire)
-        # A short-lived CA that is not yet due for renewal must not hide an overdue leaf.
-        yield from self._check_expiry(self._quic.credentials.leaf)
+        now = datetime.datetime.now(datetime.UTC)
+        yield from self._expiry_warnings.poll(self._quic.credentials, now)
         yield from self._check_crls(driver)
-        yield from self._reload_policy(driver)
+        yield from self._apply_policy(driver, is_poll=True)
         before = self._file_state
         self._file_state, problem = self._quic.poll(before, driver.trust.check_credentials)
         yield from self._apply_credentials(driver)
@@ -161,13 +166,21 @@ class Reloader:
         self._quic.reload_with(driver.trust.check_credentials)
         yield from self._apply_credentials(driver)
 
+    def reload_policy(self, driver: Driver) -> Iterator[SecurityEvent]:
+        """Reload the policy file now. Raises ConfigError if it is rejected."""
+        yield from self._apply_policy(driver, is_poll=False)
+        if self._policy_error:
+            raise ConfigError(
+                "the policy file was rejected, so the previous policy stays in use: "
+                f"{self._policy_error}"
+            )
+
     def _apply_credentials(self, driver: Driver) -> Iterator[SecurityEvent]:
         credentials = self._quic.credentials
         # Compare generations, because another node in this process may have done the reload.
         if credentials.generation == self.generation:
             return
         self.generation = credentials.generation
-        self._reported_expiry_warnings.clear()
         self._crl_warnings.clear()
         yield (
             "credentials.rotated",
@@ -177,6 +190,7 @@ class Reloader:
                 "not_after": credentials.first_to_expire.not_valid_after_utc.isoformat(),
                 "anchors": len(credentials.anchors),  # trusted CA certificates
                 "revoked": sum(len(crl.serials) for crl in credentials.revocation.crls),
+                "policy_digest": self.digest.hex(),
             },
         )
         driver.reload_credentials()
@@ -184,7 +198,7 @@ class Reloader:
         yield from self._check_own_revocation(driver)
         yield from self._check_crls(driver)
 
-    def _reload_policy(self, driver: Driver) -> Iterator[SecurityEvent]:
+    def _apply_policy(self, driver: Driver, *, is_poll: bool) -> Iterator[SecurityEvent]:
         if self._policy_path is None:
             return
         text = ""
@@ -200,11 +214,12 @@ class Reloader:
                 policy.check_requirement(self._require_private)
         except ConfigError as error:
             problem = str(error)
-        previous_read = self._last_policy_read
+        # A single poll may see a half-written file.
+        is_settled = not is_poll or self._last_policy_read == (text, problem)
         self._last_policy_read = (text, problem)
         if not problem:
             self._policy_error = ""
-        elif self._last_policy_read == previous_read and problem != self._policy_error:
+        elif is_settled and problem != self._policy_error:
             self._policy_error = problem
             yield "policy.refused", {"reason": problem}
         if policy is None or problem:
@@ -214,7 +229,7 @@ class Reloader:
         self.policy = policy
         driver.set_policy(policy)
         driver.set_policy_digest(self.digest)
-        yield "policy.changed", {"file": str(self._policy_path)}
+        yield "policy.changed", self.describe_policy()
         yield from self._check_own_revocation(driver)
 
     def _check_crls(self, driver: Driver) -> Iterator[SecurityEvent]:
@@ -234,19 +249,11 @@ class Reloader:
     def _check_own_revocation(self, driver: Driver) -> Iterator[SecurityEvent]:
         previous_reason = self.revocation_reason
         self.revocation_reason = driver.trust.own_rejection_reason()
-        if self.revocation_reason and not previous_reason:
-            yield "credentials.revoked", {"node_id": driver.node_id}
-
-    def _check_expiry(self, cert: x509.Certificate) -> Iterator[SecurityEvent]:
-        not_after = cert.not_valid_after_utc
-        remaining_s = (not_after - datetime.datetime.now(datetime.UTC)).total_seconds()
-        window_s = (not_after - cert.not_valid_before_utc).total_seconds() * EXPIRY_WARNING_FRACTION
-        crossed_s = [limit for limit in EXPIRY_WARNINGS_S if remaining_s <= min(limit, window_s)]
-        if crossed_s and crossed_s[-1] not in self._reported_expiry_warnings:
-            self._reported_expiry_warnings.update(crossed_s)
-            subject = cert.subject.rfc4514_string()
-            expiry = {"not_after": not_after.isoformat(), "left_s": int(remaining_s)}
-            yield "cert.expiring", {"node_id": self._quic.node_id, "subject": subject, **expiry}
+        if self.revocation_reason not in ("", previous_reason):
+            yield (
+                "credentials.revoked",
+                {"node_id": driver.node_id, "reason": self.revocation_reason},
+            )
 
 
 Renewal = Reloader  # The name under which release 0.1.0 exported it.

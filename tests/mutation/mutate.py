@@ -369,7 +369,7 @@ ALSO = (
         "(not contents.equals_except_crls(self._contents))",
         "1",
     ),
-    ("plumtree_quic/security/audit.py", "if not limiter.throttle.allow(now):", "if False:"),
+    ("plumtree_quic/security/audit.py", "if kind in OPERATOR_EVENTS else", "if True else"),
     ("plumtree_quic/security/audit.py", "escape(str(value), ascii_only=True)", "str(value)"),
     ("plumtree_quic/security/credentials.py", "if candidate.node_id != old.node_id:", "if False:"),
     (_QUOTA, "if not bucket.take(now):", "if False:"),
@@ -506,7 +506,7 @@ ALSO = (
     (_ADMISSION, "if event.code == CloseCode.PROTOCOL_ERROR and not event.by_peer:", "if False:"),
     (
         "plumtree_quic/driver/auth/penalties.py",
-        "if link is not None and self.accounts.strike(peer, now):",
+        "if link is not None and self.on_protocol_error(peer, reason, now):",
         "if False:",
     ),
     (

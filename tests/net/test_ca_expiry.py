@@ -34,6 +34,9 @@ def test_link_is_closed_when_a_ca_of_the_peer_expires(jump_s, wait_s):
     b.dial(net.node("c"))
     net.run(wait_s)
     assert [each.code for each in b.downs] == [CloseCode.CERT_EXPIRED]
+    assert [each.fields["reason"] for each in b.security("link.expired")] == [
+        "the peer's CA expired"
+    ]
 
 
 def test_link_stays_up_if_the_peer_also_presented_the_renewed_ca():

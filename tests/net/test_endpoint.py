@@ -13,7 +13,6 @@ from plumtree_quic.messages.membership import Ping, StateUpdates
 from plumtree_quic.net import peer_links
 from plumtree_quic.net.interface import DatagramReceived, LinkDown, LinkUp
 from plumtree_quic.net.link import CloseCode, Link, LinkState
-from plumtree_quic.net.rejections import MAX_LOG_LINES_PER_MINUTE
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.net.udp import ReturnAddress
 from tests.net.accept.test_floods import EvilNode
@@ -136,12 +135,12 @@ def test_rejection_flood_does_not_suppress_identity_conflict_events():
     for number in range(15):
         EvilNode(net, a, cert=Pki("test").node("s"), host=f"203.0.113.{number + 1}")
     net.run(0.5)
-    assert len(a.security("handshake.rejected")) == MAX_LOG_LINES_PER_MINUTE
+    assert len(a.security("handshake.rejected")) == 15
     for number in range(15):
         EvilNode(net, a, cert=PKI.node("a"), host=f"203.0.114.{number + 1}")
     net.run(0.5)
     assert a.endpoint.counters.rejected == 30
-    assert len(a.security("identity.conflict")) == MAX_LOG_LINES_PER_MINUTE
+    assert len(a.security("identity.conflict")) == 15
 
 
 def test_rejected_dialer_gets_the_alert_and_the_acceptor_logs_it():

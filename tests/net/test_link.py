@@ -166,6 +166,7 @@ def test_second_hello_closes_the_link():
     write(a, b, Lane.CONTROL, framed(inside.hello_exchange(a.endpoint).build(a.link(b))))
     net.run(1.0)
     assert closed_with(b) == CloseCode.PROTOCOL_ERROR
+    assert len(b.security("link.protocol_error")) == 1
 
 
 def test_second_hello_in_the_same_packet_closes_the_link(monkeypatch):
@@ -181,6 +182,7 @@ def test_second_hello_in_the_same_packet_closes_the_link(monkeypatch):
     a.dial(b)
     net.run(1.0)
     assert closed_with(b) == CloseCode.PROTOCOL_ERROR
+    assert [len(each.security("link.protocol_error")) for each in (a, b)] == [1, 0]
     assert a.ups == []
     assert a.endpoint.counters.hard_dropped == 0
 
@@ -418,6 +420,9 @@ def test_link_is_closed_when_the_peers_certificate_expires(expiring):
     net.run(1.0)
     assert other.downs[0].code == CloseCode.CERT_EXPIRED
     assert node.downs[0].code == CloseCode.CERT_EXPIRED
+    for each, whose in ((node, "this node's"), (other, "the peer's")):
+        (event,) = each.security("link.expired")
+        assert event.fields["reason"] == f"{whose} certificate expired"
 
 
 def test_certificate_that_expires_before_the_hello_closes_the_link():
@@ -593,6 +598,7 @@ def test_invalid_lane_closes_only_its_link(kind):
     a.pump()
     net.run(0.2)
     assert closed_with(b) == CloseCode.PROTOCOL_ERROR
+    assert len(b.security("link.protocol_error")) == 1
     assert b.downs[0].peer == a.id
     assert len(c.open_links()) == 1
 

@@ -99,7 +99,8 @@ async def test_corrupt_or_missing_crl_keeps_the_previous_revocations(
         await until(lambda: peer_names(a) == {"b"} and peer_names(b) == {"a"})
         # c also finds itself in its own CRL.
         await until(lambda: site.watches["c"].of("credentials.revoked"))
-        assert site.watches["c"].of("credentials.revoked") == [{"node_id": c.id}]
+        reason = f"{site.crl} revokes the certificate; issue a new one"
+        assert site.watches["c"].of("credentials.revoked") == [{"node_id": c.id, "reason": reason}]
         with pytest.raises(NotAllowed, match="peers reject its signatures"):
             await c.broadcast(b"lost")
         if damage == "truncated":

@@ -10,6 +10,7 @@ def endpoint_delegate(local_record, **overrides):
         "is_wanted": lambda peer: False,
         "admit": lambda peer, key_id: True,
         "is_revoked": lambda path, peer: False,
+        "explain_rejection": lambda path, peer, key_id: {},
         "validate_hello": lambda hello, now: (hello, ""),
         "filter_for_legacy": lambda frame: frame,
     }

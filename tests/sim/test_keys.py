@@ -56,7 +56,8 @@ def bundle(signer, age_s):
 @pytest.mark.parametrize(("age_s", "expected"), [(-61, False), (3600, True), (3601, False)])
 def test_backlog_bundle_is_authentic_up_to_the_given_age(pair, age_s, expected):
     keys, peer = pair
-    assert keys.is_authentic(bundle(peer, age_s), 0.0, 3600.0) is expected
+    verdict = keys.verifier.check_bundle(bundle(peer, age_s), 0.0, 3_600_000)
+    assert (verdict is SignatureVerdict.GOOD) is expected
 
 
 @pytest.mark.parametrize(("age_s", "verdict"), [(360, "GOOD"), (361, "TOO_OLD"), (-61, "TOO_NEW")])
@@ -81,7 +82,7 @@ def test_state_update_expires_after_a_day(pair, age_s, verdict):
 
 def test_certificate_is_evicted_once_it_is_neither_used_nor_pinned(pair):
     keys, peer = pair
-    assert keys.is_authentic(bundle(peer, 0), 100.0, RETENTION_S)
+    assert keys.verifier.check_bundle(bundle(peer, 0), 100.0) is SignatureVerdict.GOOD
     keys.expire(489.0, ())
     keys.expire(1000.0, {peer.key_id})
     assert keys.verifier.chain(peer.key_id) == peer.chain

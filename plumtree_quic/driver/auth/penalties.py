@@ -15,13 +15,10 @@ from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.net.interface import LinkProtocol
 from plumtree_quic.net.link import CloseCode
 from plumtree_quic.proto.effects import Equivocated, Strike
-from plumtree_quic.rates import Throttle
+from plumtree_quic.security.cert_cache import SignatureVerdict
 from plumtree_quic.security.verifier import Rejection
 
 logger = logging.getLogger("plumtree_quic")
-
-# Minimum interval between security log entries about malformed bundles.
-LOG_INTERVAL_S = 10.0
 
 
 @attrs.define(eq=False, repr=False)
@@ -31,7 +28,6 @@ class Penalties:
     _driver: DriverContext
     _keys: Keys
     accounts: PeerAccounts = attrs.field(factory=PeerAccounts)
-    _malformed_throttle: Throttle = attrs.field(factory=lambda: Throttle(LOG_INTERVAL_S))
 
     def _log_event(self, kind: str, fields: dict[str, object]) -> None:
         self._driver.listener.on_security_event(kind, fields)
@@ -47,9 +43,15 @@ class Penalties:
             reason,
             extra={"event": "peer.strike", "peer": peer, "reason": reason},
         )
-        if link is not None and self.accounts.strike(peer, now):
-            self._log_event("limit.hit", {"peer": peer, "what": "strikes", "reason": reason})
+        if link is not None and self.on_protocol_error(peer, reason, now):
             link.close(CloseCode.PROTOCOL_ERROR, "too many strikes", now)
+
+    def on_protocol_error(self, peer: NodeId, reason: str, now: float) -> bool:
+        """Charge a strike to the peer's account, and return whether that gets it banned."""
+        is_banned = self.accounts.strike(peer, now)
+        if is_banned:
+            self._log_event("limit.hit", {"peer": peer, "what": "strikes", "reason": reason})
+        return is_banned
 
     def on_quota_exceeded(self, link: LinkProtocol, action: QuotaAction, now: float) -> None:
         """Handle a frame that was dropped because its sender exceeded a quota."""
@@ -73,8 +75,7 @@ class Penalties:
                 self.accounts.ban(peer, now)
                 link.close(CloseCode.LIMIT_EXCEEDED, f"too many {quota.exceeded_limit}"[:32], now)
             case _:
-                if quota.log_throttle.allow(now):
-                    self._log_event("quota.throttled", fields)
+                self._log_event("quota.throttled", fields)
 
     def on_signature_rejected(self, peer: NodeId, rejection: Rejection) -> None:
         """Log that something received from `peer` failed signature verification."""
@@ -86,13 +87,15 @@ class Penalties:
             "reason": rejection.verdict.value,
             "key_id": rejection.key_id.hex(),
         }
+        if signer is not None and rejection.verdict is SignatureVerdict.REVOKED:
+            fields |= self._keys.explain_revoked_signer(rejection.key_id, signer)
         self._log_event("signature.refused", fields)
 
-    def on_publish_denied(self, origin: NodeId, bundle: Bundle, topic: str) -> None:
+    def on_publish_denied(self, origin: NodeId, bundle: Bundle, topic: str, reason: str) -> None:
         """Log a bundle that the policy denies, because of its origin or of `topic`."""
         self._driver.counters.bundles_not_allowed += 1
         fields = {"origin": origin, "topics": ", ".join(bundle.topics), "messages": bundle.count}
-        self._log_event("publish.refused", fields | {"topic": topic})
+        self._log_event("publish.refused", fields | {"topic": topic, "reason": reason})
 
     def on_plaintext(self, origin: NodeId | None, topic: str) -> None:
         """Log a bundle that has unencrypted messages on a private topic."""
@@ -126,9 +129,8 @@ class Penalties:
         is_local = origin == self._keys.node_id
         self._log_event("identity.conflict" if is_local else "origin.equivocated", fields)
 
-    def on_malformed(self, origin: MemberKey, reason: str, now: float) -> None:
+    def on_malformed(self, origin: MemberKey, reason: str) -> None:
         """Log an undecodable bundle. The origin is at fault, since relays don't decode bodies."""
         self._driver.counters.bundles_malformed += 1
-        if self._malformed_throttle.allow(now):
-            origin_name = self._driver.core.node_id_of(origin) or origin.hex()
-            self._log_event("bundle.malformed", {"origin": origin_name, "reason": reason})
+        origin_name = self._driver.core.node_id_of(origin) or origin.hex()
+        self._log_event("bundle.malformed", {"origin": origin_name, "reason": reason})

@@ -8,8 +8,10 @@ from plumtree_quic.driver.auth.signing import AppData
 from plumtree_quic.errors import ConfigError, NotAllowed
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.signed import Bundle
+from plumtree_quic.security.cert_cache import SignatureVerdict
 from plumtree_quic.security.credentials import Credentials
 from plumtree_quic.security.signatures import Signer
+from plumtree_quic.security.verifier import Rejection
 
 if TYPE_CHECKING:
     from plumtree_quic.driver.driver import Driver
@@ -88,18 +90,21 @@ class Trust:
         """Validate and cache a certificate chain that came with a forwarded bundle."""
         self._driver.keys.verifier.add_chain(chain, now)
 
-    def verify(self, bundle: Bundle, origin: NodeId, now: float, max_age_s: float) -> bool:
-        """Return whether a forwarded bundle is authentic, and the policy allows it."""
-        admission = self._driver.admission
-        return (
-            self._driver.keys.is_authentic(bundle, now, max_age_s)
-            and not admission.policy.denies((), origin)
-            and admission.is_authorized(bundle, origin)
-        )
+    def verify(
+        self, sender: NodeId, bundle: Bundle, origin: NodeId, now: float, max_age_s: float
+    ) -> bool:
+        """Return whether a forwarded bundle is authentic and allowed, and report it if not."""
+        driver = self._driver
+        verdict = driver.keys.verifier.check_bundle(bundle, now, int(1000 * max_age_s))
+        if verdict is not SignatureVerdict.GOOD:
+            rejection = Rejection("forwarded bundle", verdict, bundle.key_id, bundle.instance)
+            driver.penalties.on_signature_rejected(sender, rejection)
+            return False
+        return driver.admission.is_authorized(bundle, origin)
 
-    def report_malformed(self, origin: MemberKey, reason: str, now: float) -> None:
+    def report_malformed(self, origin: MemberKey, reason: str) -> None:
         """Penalize the origin of a signed bundle that cannot be decoded."""
-        self._driver.penalties.on_malformed(origin, reason, now)
+        self._driver.penalties.on_malformed(origin, reason)
 
     def report_inconsistent_chunks(self, origin: NodeId, reason: str, now: float) -> None:
         """Penalize an origin whose chunks contradict each other."""

@@ -55,12 +55,12 @@ class AcceptBudget:
 class Acceptor:
     """Admits incoming connections within the limits, and tracks the half-open ones (in setup).
 
-    `on_limit` is called with the refused client's address, the limit's name and the current time.
+    `on_limit` is called with the refused client's address and the limit's name.
     """
 
     _settings: NetSettings
     _counters: Counters
-    _on_limit: Callable[[Address, str, float], None]
+    _on_limit: Callable[[Address, str], None]
     # The creation time of 0 is a placeholder. It only makes the token key's first rotation early.
     _tokens: RetryTokens = attrs.field(factory=lambda: RetryTokens(0.0))
     _budget: AcceptBudget = attrs.field(factory=AcceptBudget)
@@ -103,7 +103,7 @@ class Acceptor:
         exceeded_limit = self._find_exceeded_limit(address, link_count, now)
         if exceeded_limit is not None:
             self._counters.over_budget += 1
-            self._on_limit(address, exceeded_limit, now)
+            self._on_limit(address, exceeded_limit)
             return None
         tokens.spend(header.token, now)
         return original_cid, tokens.rtt_s, tokens.packet_bytes

@@ -65,7 +65,9 @@ class Maps:
         signal_gap = partial(self._signal_gap, name)
         comparisons = Comparisons(copy, self._rpc.requests, checks, signal_gap)
         sync = MapSync(copy, comparisons, self._rpc.transport)
-        self._rpc.handlers.add_builtins({copy.handler: Builtin(copy.may_read, sync.respond)})
+        reason = f"the caller may not read the shared map {name!r}"
+        builtin = Builtin(copy.may_read, sync.respond, denial_reason=reason)
+        self._rpc.handlers.add_builtins({copy.handler: builtin})
         self.by_name[name] = sync
         self._start(sync)
         return sync

@@ -222,7 +222,7 @@ class Reassembler:
         try:
             message = self._decrypter.decode_large(chunks, time.monotonic())
         except WireError as error:
-            self._trust.report_malformed(bundle.origin, str(error), time.monotonic())
+            self._trust.report_malformed(bundle.origin, str(error))
             return []
         must_validate = self._callbacks.has_validate and origin != self._local_id
         if must_validate and not self._callbacks.accepts(message):

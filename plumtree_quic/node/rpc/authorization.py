@@ -69,7 +69,11 @@ class Authorization:
             reason = "this node may not serve it"
         else:
             return None
-        self._report("call.refused", {"peer": caller, "handler": handler, "reason": reason})
+        self.report_denied(caller, handler, reason)
         # Older callers would mistake NOT_ALLOWED for "shutting down" and retry; send NO_HANDLER.
         knows_not_allowed = self._transport.has_feature(caller, Feature.AUTHORIZATION)
         return RejectReason.NOT_ALLOWED if knows_not_allowed else RejectReason.NO_HANDLER
+
+    def report_denied(self, caller: NodeId, handler: str, reason: str) -> None:
+        """Write a rejected request to the security log."""
+        self._report("call.refused", {"peer": caller, "handler": handler, "reason": reason})

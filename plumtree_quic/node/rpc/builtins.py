@@ -28,11 +28,13 @@ class Builtin:
         respond: returns a reply that fits in one frame, or None to make the caller retry later.
             It raises WireError if the request is malformed.
         attracts_work: whether members that see its name expect this node to run application code.
+        denial_reason: what the security log says if `allows` is false.
     """
 
     allows: Callable[[NodeId], bool]
     respond: Callable[[NodeId, bytes], bytes | None]
     attracts_work: bool = False
+    denial_reason: str = "the caller may not call it"
 
 
 @attrs.define(eq=False, repr=False)
@@ -40,6 +42,7 @@ class Builtins:
     """A node's built-in handlers, by name."""
 
     _transport: "RpcTransport"
+    _report_denied: Callable[[NodeId, str, str], None]  # (caller, handler, reason)
     by_name: dict[str, Builtin] = attrs.field(factory=dict)
 
     def on_call(self, peer: NodeId, seq: int, call: wire.CallPayload, announced_size: int) -> None:
@@ -49,6 +52,7 @@ class Builtins:
         if builtin is None:
             self._reject(peer, seq, RejectReason.NO_HANDLER)
         elif not builtin.allows(peer):
+            self._report_denied(peer, call.name, builtin.denial_reason)
             self._reject(peer, seq, RejectReason.NOT_ALLOWED)
         elif announced_size > MAX_BUILTIN_BYTES:
             self._reject(peer, seq, RejectReason.TOO_LARGE)

@@ -113,7 +113,7 @@ class Handlers:
 
     def __attrs_post_init__(self) -> None:
         self._timer = ExpiryTimer(self._jobs, lambda job: job.deadline, self._expire)
-        self._builtins = Builtins(self._transport)
+        self._builtins = Builtins(self._transport, self._authorization.report_denied)
         self.scheduler = Scheduler(
             transport=self._transport,
             authorization=self._authorization,

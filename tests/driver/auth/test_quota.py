@@ -119,6 +119,7 @@ async def test_banned_peer_cannot_return_under_a_new_instance_name(pki, monkeypa
             rejections = len(watch.of("handshake.rejected"))
             await until(lambda: len(watch.of("handshake.rejected")) > rejections)
             assert watch.of("handshake.rejected")[-1]["reason"] == "not admitted"
+            assert watch.of("handshake.rejected")[-1]["cause"].startswith("banned")
             assert not a.peers()
             # A replica with its own certificate is not banned.
             async with node(pki, cert=pki.node("api"), instance="third") as third:

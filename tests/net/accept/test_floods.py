@@ -545,9 +545,9 @@ def test_junk_expired_and_foreign_tokens_are_dropped_silently(live):
 
 
 @pytest.mark.threat("unauthenticated")
-def test_rejection_logs_are_rate_limited_and_escaped(live, caplog):
-    """Rejected certificates carry newlines and terminal escapes. The text is escaped, ten events
-    per minute are logged, and a counter includes the rest.
+def test_every_rejection_is_reported_and_escaped(live, caplog):
+    """Rejected certificates carry newlines and terminal escapes. The text is escaped, and every
+    rejection is counted.
     """
     net, _, b = live
     hostile = "spiffe://test/node/x\n2026 ERROR forged \x1b[31mline"
@@ -558,12 +558,8 @@ def test_rejection_logs_are_rate_limited_and_escaped(live, caplog):
             net.run(0.1)
     assert b.endpoint.counters.rejected == 40
     events = b.security("handshake.rejected")
-    assert len(events) == 10
+    assert len(events) == 40
     text = "".join(str(each.fields) for each in events)
     assert "\n" not in text
     assert "\x1b" not in text
     assert len([each for each in caplog.records if each.name != "asyncio"]) <= 10
-    net.run(61.0)
-    EvilNode(net, b, cert=PKI.node("x", uris=(hostile,)), host="203.0.113.99")
-    net.run(1.0)
-    assert len(b.security("handshake.rejected")) == len(events) + 1

@@ -1,9 +1,8 @@
-"""Accept limits are reported in the security log, with the address and at a bounded rate."""
+"""Accept limits are reported in the security log, with the address."""
 
 import attrs
 import pytest
 
-from plumtree_quic.net.rejections import MAX_LOG_LINES_PER_MINUTE
 from plumtree_quic.net.settings import NetSettings
 from tests.rigs.virtual_net import Net
 
@@ -56,12 +55,12 @@ def test_handshake_rate_limit_is_logged(monkeypatch):
     assert {each.fields["what"] for each in b.security("limit.hit")} == {"handshakes per second"}
 
 
-def test_limit_flood_is_counted_and_logged_ten_times_per_minute():
+def test_every_refusal_is_counted_and_reported():
     net = Net()
     b = net.node("b", settings=attrs.evolve(UNLIMITED, max_links=0))
     dial_from_one_host(net, b, 12)
     assert b.endpoint.counters.over_budget >= 12
-    assert len(b.security("limit.hit")) == MAX_LOG_LINES_PER_MINUTE
+    assert len(b.security("limit.hit")) == b.endpoint.counters.over_budget
 
 
 def test_per_address_limit_does_not_apply_on_loopback():

@@ -187,7 +187,7 @@ async def test_private_backlog_goes_only_to_readers(tmp_path):
 
 
 @pytest.mark.threat("policy")
-async def test_bad_reports_neither_skip_nor_forge_a_message():
+async def test_bad_reports_neither_skip_nor_forge_a_message(caplog):
     """Reports from outside `replicas`, malformed reports and forged bundles have no effect."""
     async with cluster(2) as net:
         publisher, outsider = net
@@ -227,6 +227,7 @@ async def test_bad_reports_neither_skip_nor_forge_a_message():
                 ForwardedBundle(n.id, signer.chain, forged.raw) for n in (publisher, twin)
             )
             await send_report(twin, worker, pack_report(report_from(twin, worker, bundles=bundles)))
+            assert "what=forwarded bundle, reason=untrusted or wrong signer" in caplog.text
         sent = await publish(publisher, 10)
         worker.gate.set()
         await net.converged()

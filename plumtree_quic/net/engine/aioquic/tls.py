@@ -22,6 +22,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from plumtree_quic.ids import NodeId
 from plumtree_quic.net.engine import HandshakePolicy, StepResult
 from plumtree_quic.security.identity import (
+    NOT_ADMITTED,
+    REVOKED,
     UNSUPPORTED_KEY,
     Alert,
     CheckFailed,
@@ -254,15 +256,13 @@ class MutualTlsContext(tls.Context):
         peer = parse_identity(leaf, credentials.trust_domain)
         self._mark_passed(Step.IDENTITY)
         if self._is_revoked(leaf, peer, now):
-            raise CheckFailed(
-                Step.REVOCATION, Alert.CERTIFICATE_REVOKED, "certificate is revoked", peer
-            )
+            raise CheckFailed(Step.REVOCATION, Alert.CERTIFICATE_REVOKED, REVOKED, peer)
         self._mark_passed(Step.REVOCATION)
         local_id = None if policy.allow_own_identity else credentials.node_id
         check_expected_peer(peer, local_id, policy.expected_peer)
         key_id = key_id_of(leaf.public_bytes(Encoding.DER))
         if policy.admit is not None and not policy.admit(peer, key_id):
-            raise CheckFailed(Step.ADMISSION, Alert.ACCESS_DENIED, "not admitted", peer)
+            raise CheckFailed(Step.ADMISSION, Alert.ACCESS_DENIED, NOT_ADMITTED, peer)
         self._mark_passed(Step.ADMISSION)
         self.peer_id = peer
         self.peer_leaf = leaf
