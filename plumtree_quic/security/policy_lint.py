@@ -1,9 +1,10 @@
 """Finds valid policy rules that do not mean what they appear to mean."""
 
+import functools
 from collections.abc import Iterable, Iterator, Sequence
 
 from plumtree_quic.config.pattern_lint import lint_policy_pattern
-from plumtree_quic.config.patterns import PatternTree
+from plumtree_quic.config.patterns import PatternTree, compile_patterns
 from plumtree_quic.errors import Diagnostic, quote
 from plumtree_quic.security.rules import ALL_ACTIONS, RPC_ACTIONS, TOPIC_ACTIONS, Rule
 
@@ -125,28 +126,47 @@ class _GrantIndex:
 
     def __init__(self, rules: Iterable[Rule]) -> None:
         self._rules = tuple(rules)
+        self._compile = functools.cache(compile_patterns)
         self._by_identity: PatternTree[int] = PatternTree("/")
         self._by_name: PatternTree[int] = PatternTree()
         for number, rule in enumerate(self._rules):
             for pattern in rule.identities:
                 self._by_identity.add(pattern, number)
-            for pattern in {each for action in _named_actions(rule) for each in rule.names(action)}:
+            for pattern in {
+                each for action in _named_actions(rule) for each in _names(rule, action)
+            }:
                 self._by_name.add(pattern, number)
 
     def find_wider(self, rule: Rule, action: str) -> int | None:
         """Return the number of a rule that grants `action` wherever `rule` does, and beyond."""
-        if not rule.names(action):
+        if not _names(rule, action):
             return None
         # A pattern matches its own text, so a wider rule must match that text too.
         candidates = set(range(len(self._rules))).intersection(
             *map(self._by_identity.find, rule.identities),
-            *map(self._by_name.find, rule.names(action)),
+            *map(self._by_name.find, _names(rule, action)),
         )
         for number in sorted(candidates):
             other = self._rules[number]
-            if other != rule and other.includes(rule, action) and not rule.includes(other, action):
+            if other == rule:
+                continue
+            if self._includes(other, rule, action) and not self._includes(rule, other, action):
                 return number
         return None
+
+    def _includes(self, outer: Rule, inner: Rule, action: str) -> bool:
+        """Whether `outer` grants `action` for every identity and name that `inner` lists."""
+        return (
+            action in outer.may
+            and all(map(self._compile(tuple(outer.identities), "/").covers, inner.identities))
+            and all(map(self._compile(_names(outer, action)).covers, _names(inner, action)))
+        )
+
+
+def _names(rule: Rule, action: str) -> tuple[str, ...]:
+    """Return the topic or handler patterns that apply to `action`."""
+    patterns = rule.handlers if action in RPC_ACTIONS else rule.topics
+    return ("**",) if patterns is None else tuple(patterns)
 
 
 def _named_actions(rule: Rule) -> list[str]:

@@ -67,17 +67,3 @@ class Rule:
         return action in self.may and (
             topic is None or name_patterns is None or bool(name_patterns.find(topic))
         )
-
-    def names(self, action: str) -> tuple[str, ...]:
-        """Return the topic or handler patterns that apply to `action`."""
-        patterns = self.handlers if action in RPC_ACTIONS else self.topics
-        return ("**",) if patterns is None else patterns
-
-    def includes(self, other: "Rule", action: str) -> bool:
-        """Whether this rule applies to `action` for every identity and name that `other` lists."""
-        name_patterns = self._trees.get(action)
-        return (
-            action in self.may
-            and all(map(self._trees["identities"].covers, other.identities))
-            and (name_patterns is None or all(map(name_patterns.covers, other.names(action))))
-        )
