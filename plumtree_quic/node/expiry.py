@@ -2,6 +2,7 @@
 
 import datetime
 from collections.abc import Iterator
+from weakref import WeakKeyDictionary
 
 import attrs
 
@@ -13,6 +14,7 @@ from plumtree_quic.observe.expiry import (
 from plumtree_quic.security.credentials import Credentials
 from plumtree_quic.security.crl import Crl
 from plumtree_quic.security.crl_expiry import crls_to_renew, is_needed_by
+from plumtree_quic.security.identity import NOT_BEFORE_GRACE
 from plumtree_quic.security.renewed_cas import cas_to_renew
 
 WEEK_S = 7 * 86_400
@@ -20,6 +22,9 @@ WEEK_S = 7 * 86_400
 REMINDERS_S = (86_400, 3_600)
 # A CRL that lasts longer probably comes from an offline CA, whose operator needs the full warning.
 MAX_SCHEDULED_CRL_LIFETIME_S = 35 * 86_400
+
+# Examining 1,000 CRLs takes about 70 ms, and every health check and scrape needs the result.
+_crl_cache: WeakKeyDictionary[Credentials, tuple[object, list[Expiry]]] = WeakKeyDictionary()
 
 
 def ca_expiries(credentials: Credentials, max_warning_s: float) -> list[Expiry]:
@@ -40,18 +45,29 @@ def crl_expiries(
     credentials: Credentials, max_warning_s: float, now: datetime.datetime
 ) -> list[Expiry]:
     """Return the CRLs that need renewing: the overdue ones first, and then by date."""
-    fails_closed = credentials.revocation.on_stale == "closed"
-    expiries = [
-        Expiry(
-            name=crl.issuer.rfc4514_string(),
-            not_after=crl.stale_at,
-            warning_s=min(max_warning_s, _crl_warning_s(crl)),
-            file=crl.source,
-            isolates_node=fails_closed and is_needed_by(credentials.path, crl),
-        )
-        for crl in crls_to_renew(credentials, now)
-    ]
+    # Between reloads, a CRL starts to count when it becomes valid or a peer presents its CA. The
+    # minute is part of the key because CAs expire too.
+    valid_by = now + NOT_BEFORE_GRACE
+    crls = credentials.revocation.crls
+    in_effect = sum(crl.signer is not None and crl.last_update <= valid_by for crl in crls)
+    key = (max_warning_s, in_effect, now.timestamp() // 60)
+    cached_key, expiries = _crl_cache.get(credentials, (None, []))
+    if key != cached_key:
+        to_renew = crls_to_renew(credentials, now)
+        expiries = [_crl_expiry(crl, credentials, max_warning_s) for crl in to_renew]
+        _crl_cache[credentials] = (key, expiries)
     return sorted(expiries, key=lambda each: (not each.is_overdue(now), each.not_after))
+
+
+def _crl_expiry(crl: Crl, credentials: Credentials, max_warning_s: float) -> Expiry:
+    fails_closed = credentials.revocation.on_stale == "closed"
+    return Expiry(
+        name=crl.issuer.rfc4514_string(),
+        not_after=crl.stale_at,
+        warning_s=min(max_warning_s, _crl_warning_s(crl)),
+        file=crl.source,
+        isolates_node=fails_closed and is_needed_by(credentials.path, crl),
+    )
 
 
 def _crl_warning_s(crl: Crl) -> float:

@@ -309,7 +309,7 @@ def _crls(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
     if crl.isolates_node:
         reason += ", because crl_on_stale is 'closed' and every link depends on it"
     if len(overdue) > 1:
-        reason += f" ({len(overdue)} CRLs are overdue; the log names them)"
+        reason += f" ({len(overdue)} CRLs are overdue; `plumtree-quic config check` lists them)"
     yield _unhealthy(reason) if critical else _degraded(reason)
 
 
