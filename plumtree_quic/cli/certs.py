@@ -1,4 +1,4 @@
-"""`plumtree-quic certs`: issues and revokes development certificates, and inspects certificates.
+"""`plumtree-quic certs`: manages a development CA, and inspects certificates.
 
 The CA is in security/certs.py and the validation rules are in security/identity.py.
 """
@@ -18,7 +18,16 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from plumtree_quic.cli.examples import add_examples
 from plumtree_quic.cli.flags import file_path
 from plumtree_quic.errors import ConfigError, CredentialsError, escape
-from plumtree_quic.security.certs import CRL_DAYS, KEY_TYPES, LEAF_DAYS, MAX_DAYS, DevCa, check_name
+from plumtree_quic.security.ca_directory import locked
+from plumtree_quic.security.certs import (
+    CRL_DAYS,
+    KEY_TYPES,
+    LEAF_DAYS,
+    MAX_DAYS,
+    DevCa,
+    Issued,
+    check_name,
+)
 from plumtree_quic.security.credentials import (
     chain_size_problem,
     intermediates_to_send,
@@ -48,7 +57,7 @@ from plumtree_quic.security.policy import spki_sha256_of
 from plumtree_quic.security.renewed_cas import first_to_expire
 from plumtree_quic.security.revocation import Revocation
 
-# Options that `certs` and `certs revoke` share.
+# Options that `certs` and its subcommands share.
 _out_option = partial(
     click.option, "--out", metavar="DIR", type=file_path, default="certs/dev", show_default=True
 )
@@ -58,7 +67,7 @@ _days_option = partial(
 
 
 class _CertsCommand(click.Command):
-    """Dispatches `certs inspect` and `certs revoke`. Any other arguments are node names."""
+    """Dispatches the subcommands of `certs`. Any other arguments are node names."""
 
     def make_context(
         self,
@@ -67,7 +76,7 @@ class _CertsCommand(click.Command):
         parent: click.Context | None = None,
         **extra: Any,
     ) -> click.Context:
-        for name, command in (("inspect", inspect), ("revoke", revoke)):
+        for name, command in SUBCOMMANDS.items():
             if args[:1] == [name]:
                 if command.epilog is None:
                     add_examples(command, f"certs {name}")
@@ -104,27 +113,65 @@ def certs(
     Existing certificates are kept while they are still usable, even if --days or --key-type has
     changed.
 
-    `certs inspect FILE...` describes a certificate and checks whether a node would accept it.
-    `certs revoke NAME...` adds certificates to the CA's revocation list (CRL).
+    \b
+    Subcommands, each with its own --help:
+      certs renew NAME...    Renew certificates.
+      certs renew --crl      Renew or create the revocation list (CRL).
+      certs revoke NAME...   Add certificates to the CRL.
+      certs inspect FILE...  Describe a certificate, and validate it.
     """
-    for command in ("inspect", "revoke"):
+    for command in SUBCOMMANDS:
         if command in names:
-            raise ConfigError(f"name {command!r} is a command (certs {command}); choose another")
+            raise ConfigError(
+                f"name {command!r} is a command; put it before all options and names "
+                f"(certs {command} ...), or choose another name"
+            )
     for name in names:
         check_name(name)  # so that an invalid name does not leave a new CA behind
         if names.count(name) > 1:
             raise ConfigError(f"name {name!r} is given twice")
     ca = DevCa.open_or_create(out, trust_domain=trust_domain)
-    # Check every name before writing any file, so that an error leaves no partial result.
-    existing_certs = {name: None if force else ca.issued(name) for name in names}
-    for name in names:
-        issued = existing_certs[name] or ca.issue(name, key_type=key_type, days=days, force=force)
-        stem = Path(out, name)
-        click.echo(
-            f"{stem}.crt  {stem}.key  {issued.node_id}  "
-            f"until {issued.not_after:%Y-%m-%d}{'  (kept)' if existing_certs[name] else ''}"
-        )
+    with locked(ca.directory):
+        # Check every name before writing any file, so that an error leaves no partial result.
+        kept = {name: None if force else ca.issued(name) for name in names}
+        for name in names:
+            issued = kept[name] or ca.issue(name, key_type=key_type, days=days, force=force)
+            click.echo(_format_issued(out, issued) + ("  (kept)" if kept[name] else ""))
     click.echo(f"CA: {Path(out, 'ca.crt')} (trust domain {ca.trust_domain})")
+
+
+@click.command(no_args_is_help=True)
+@_out_option(help="CA directory.")
+@_days_option(help="New validity period, in days. Default: the same as before.")
+@click.option("--crl", is_flag=True, help="Renew DIR/ca.crl, or create an empty CRL.")
+@click.argument("names", metavar="[NAME...]", nargs=-1)
+def renew(out: str, days: int | None, crl: bool, names: tuple[str, ...]) -> None:
+    """Renew the certificates of NAME..., the CA's revocation list (--crl), or both.
+
+    Each certificate keeps its identity and gets a new key of the same type. The files keep their
+    mode and owner, and running nodes load them in about a second. The previous certificate stays
+    valid until it expires.
+
+    An expired certificate can be renewed. If any NAME is unknown or revoked, nothing is renewed.
+    """
+    if not names and not crl:
+        raise click.UsageError("specify the names to renew, or --crl")
+    for name in names:
+        if name.endswith((".crt", ".key", ".crl")) and not Path(out, f"{name}.crt").exists():
+            raise click.UsageError(
+                f"{name!r} is a file name; pass only node names or --crl, and select the CA's "
+                "directory with --out"
+            )
+    ca = DevCa.open(out)
+    with locked(ca.directory):
+        for issued in ca.renew(*names, days=days) if names else ():
+            is_capped = issued.not_after == ca.cert.not_valid_after_utc
+            click.echo(_format_issued(out, issued) + (", when the CA expires" if is_capped else ""))
+        if crl:
+            path = Path(out, "ca.crl")
+            outcome = "renewed" if path.exists() else "created"
+            ca.renew_crl(days=days)
+            click.echo(f"{path}: {outcome}")
 
 
 @click.command(no_args_is_help=True)
@@ -138,7 +185,7 @@ def revoke(out: str, days: int, names: tuple[str, ...]) -> None:
     nodes and reject their connections and signatures. Entries are never removed. To replace a
     certificate, revoke it first: reissuing NAME with --force overwrites DIR/NAME.crt.
 
-    The CRL expires after --days. To renew it, or to create an empty one, pass --out without any
+    The CRL expires after --days. Renew it with `certs renew --crl`, or by passing --out without any
     names. Requires the CA key, DIR/ca.key.
     """
     path = DevCa.open(out).revoke(*names, days=days)
@@ -178,6 +225,15 @@ def inspect(
     return 1 if rejected_count else 0
 
 
+SUBCOMMANDS = {"inspect": inspect, "renew": renew, "revoke": revoke}
+
+
+def _format_issued(out: str, issued: Issued) -> str:
+    cert_path = Path(out, issued.cert_path.name)
+    key_path = Path(out, issued.key_path.name)
+    return f"{cert_path}  {key_path}  {issued.node_id}  until {issued.not_after:%Y-%m-%d}"
+
+
 def _inspect(path: Path, ca_file: str | None, crl: str | None, trust_domain: str | None) -> bool:
     leaf, *chain = load_certificates(read_file(path), str(path), _password_from_environment())
     click.echo(str(path))
@@ -197,7 +253,8 @@ def _inspect(path: Path, ca_file: str | None, crl: str | None, trust_domain: str
     _print_field("usages", ", ".join(_key_usages(leaf)) or "none")
     _print_field("chain", f"{len(chain)} intermediates" if chain else "no intermediates")
     _print_field("SHA-256", leaf.fingerprint(hashes.SHA256()).hex())
-    _print_field("key SHA-256", spki_sha256_of(leaf).hex())
+    if not isinstance(public_key_of(leaf), Exception):
+        _print_field("key SHA-256", spki_sha256_of(leaf).hex())
     constraints = extension_of(leaf, x509.BasicConstraints)
     if constraints is not None and constraints.ca:
         _print_field("check", "skipped: this is a CA certificate, not a node certificate")

@@ -6,9 +6,13 @@ EXAMPLES = {
     "certs": """\
 plumtree-quic certs a b c
 plumtree-quic certs inspect certs/dev/a.crt
+plumtree-quic certs renew a
 plumtree-quic certs revoke b""",
     "certs inspect": """\
 plumtree-quic certs inspect --ca certs/dev/ca.crt node.crt""",
+    "certs renew": """\
+plumtree-quic certs renew a b
+plumtree-quic certs renew --crl""",
     "certs revoke": """\
 plumtree-quic certs revoke --out certs/dev b""",
     "cluster": """\

@@ -21,7 +21,7 @@ from plumtree_quic.errors import (
 )
 
 COMMANDS: dict[str, tuple[str, str]] = {
-    "certs": ("plumtree_quic.cli.certs:certs", "Issue, inspect and revoke certificates."),
+    "certs": ("plumtree_quic.cli.certs:certs", "Issue, renew, revoke and inspect certificates."),
     "config": ("plumtree_quic.cli.config:config", "Show settings or run preflight checks."),
     "connect": ("plumtree_quic.cli.connect:connect", "Diagnose the handshake with a node."),
     "policy": ("plumtree_quic.cli.policy:policy", "Explain what a policy file allows."),
@@ -38,7 +38,10 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "tree": ("plumtree_quic.cli.status:tree", "Show a node's position in each broadcast tree."),
     "describe": ("plumtree_quic.cli.control:describe", "Set a node's metadata."),
     "wait": ("plumtree_quic.cli.control:wait", "Wait until a node is healthy, ready or converged."),
-    "reload": ("plumtree_quic.cli.control:reload", "Reload a node's certificates and CRLs."),
+    "reload": (
+        "plumtree_quic.cli.control:reload",
+        "Reload a node's certificates, CRLs and policy.",
+    ),
     "forget-group": ("plumtree_quic.cli.control:forget_group", "Retire a durable queue group."),
     "drain": ("plumtree_quic.cli.control:drain", "Stop publishing and flush pending messages."),
     "leave": ("plumtree_quic.cli.control:leave", "Shut down a node gracefully."),

@@ -1,22 +1,27 @@
 """A development CA that issues node certificates. In production, use SPIRE or Vault instead."""
 
+import contextlib
 import datetime
 import os
-import secrets
+import shlex
+from collections.abc import Iterator
 from pathlib import Path
 
 import attrs
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from plumtree_quic import system
 from plumtree_quic.errors import ConfigError, CredentialsError, Diagnostic
 from plumtree_quic.ids import NodeId
+from plumtree_quic.security.ca_directory import locked, write_files
 from plumtree_quic.security.credentials import PrivateKey, QuicConfig, load_certificates, read_file
 from plumtree_quic.security.crl import crl_number, is_revocation
+from plumtree_quic.security.diagnostics import REISSUE_HINT, extension_of, is_ca, uris_of
+from plumtree_quic.security.formats import extract_crls, read_private_key
+from plumtree_quic.security.identity import public_key_of
 
 __all__ = ["CA_DAYS", "KEY_TYPES", "LEAF_DAYS", "MAX_DAYS", "DevCa", "Issued", "check_name"]
 
@@ -30,11 +35,12 @@ MAX_DAYS = 3650
 
 # Certificates are backdated by this much, to allow for clock skew between machines.
 _BACKDATE = datetime.timedelta(minutes=5)
+_MAX_COMMON_NAME = 64  # RFC 5280, appendix A.1
 
 
 @attrs.frozen
 class Issued:
-    """A certificate and key written by `DevCa.issue`."""
+    """A certificate and key written by `DevCa.issue` or `DevCa.renew`."""
 
     node_id: NodeId
     cert_path: Path
@@ -42,11 +48,25 @@ class Issued:
     not_after: datetime.datetime
 
 
+@attrs.define
+class _CrlContents:
+    """What the next version of ca.crl inherits."""
+
+    entries: dict[int, x509.RevokedCertificate] = attrs.Factory(dict)
+    number: int = 0
+    days: int = CRL_DAYS
+    other_crls: bytes = b""
+    """The CRLs of other CAs, as PEM. They share the file during a CA rotation."""
+
+
 class DevCa:
     """A development CA, stored in `directory` as ``ca.crt`` and ``ca.key``.
 
     Its key is P-256. Its certificate names the trust domain as ``URI:spiffe://<trust-domain>``
     (SPIFFE X509-SVID, section 4.2).
+
+    Processes and threads that use one directory take turns. A key and its certificate are replaced
+    together, even if the process is killed, and keep their mode and owner.
     """
 
     def __init__(
@@ -60,6 +80,7 @@ class DevCa:
         self.trust_domain = trust_domain
         self.cert = cert
         self._key = key
+        self._is_stored = False
 
     @classmethod
     def create(
@@ -77,30 +98,23 @@ class DevCa:
             CredentialsError: The directory already has a CA or is not writable.
         """
         directory = Path(directory)
-        if NodeId.parse(f"spiffe://{trust_domain}/node/ca").trust_domain != trust_domain:
-            raise ConfigError(f"trust domain {trust_domain!r} must not contain '/'")
+        _check_trust_domain(trust_domain)
         _check_days(days)
-        cert_path = directory / "ca.crt"
-        key_path = directory / "ca.key"
-        for path in (cert_path, key_path):
-            if os.path.lexists(path):
+        _make_directory(directory)
+        with locked(directory):
+            if existing := _existing_ca_file(directory):
                 hint = "use that CA, or choose another directory for a new one"
-                raise CredentialsError(f"{path} exists; {hint}")
-        ca = cls.make(directory, trust_domain, days)
-        try:
-            directory.mkdir(parents=True, exist_ok=True)
-        except OSError as error:
-            message = f"cannot create directory {directory}: {error.strerror}"
-            raise CredentialsError(message) from None
-        _write_atomically(key_path, _key_pem(ca._key), mode=0o600, replace=False)
-        _write_atomically(cert_path, ca.pem, mode=0o644, replace=False)
+                raise CredentialsError(f"{existing} exists; {hint}")
+            ca = cls.make(directory, trust_domain, days)
+            write_files(directory, {"ca.key": _key_pem(ca._key), "ca.crt": ca.pem})
+        ca._is_stored = True
         return ca
 
     @classmethod
     def make(cls, directory: Path, trust_domain: str, days: int = CA_DAYS) -> "DevCa":
         """Create a CA in memory. `directory` is where `issue` will write certificates."""
         key = ec.generate_private_key(ec.SECP256R1())
-        name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{trust_domain} CA")])
+        name = _common_name(f"{trust_domain} CA")
         now = _now()
         cert = (
             x509.CertificateBuilder()
@@ -132,23 +146,16 @@ class DevCa:
                 the certificate has expired or names no trust domain.
         """
         directory = Path(directory)
-        cert_path = directory / "ca.crt"
-        key_path = directory / "ca.key"
-        cert_pem = read_file(cert_path)
-        key_pem = read_file(key_path)
-        cert = load_certificates(cert_pem, str(cert_path))[0]
-        try:
-            key = serialization.load_pem_private_key(key_pem, password=None)
-        except (ValueError, TypeError):
-            raise CredentialsError(f"{key_path} is not a PEM private key") from None
-        if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != cert.public_key():
-            raise CredentialsError(f"{key_path} does not match {cert_path}")
-        if cert.not_valid_after_utc <= _now():
-            raise CredentialsError(
-                f"{cert_path} expired at {cert.not_valid_after_utc:%Y-%m-%d %H:%M:%S} UTC; "
-                "remove it and ca.key, then run the command again to create a new CA"
-            )
-        return cls(directory, _trust_domain_of(cert, cert_path), cert, key)
+        if os.path.lexists(directory):
+            with locked(directory):
+                if _existing_ca_file(directory):
+                    ca = cls(directory, *_load_ca(directory))
+                    ca._is_stored = True
+                    return ca
+        raise CredentialsError(
+            f"{directory / 'ca.crt'} does not exist; select the CA's directory with --out, or "
+            f"create a CA with: {_command(directory, 'NAME...')}"
+        )
 
     @classmethod
     def open_or_create(cls, directory: str | Path, *, trust_domain: str | None = None) -> "DevCa":
@@ -156,15 +163,21 @@ class DevCa:
 
         Args:
             directory: The CA's directory.
-            trust_domain: Defaults to that of the existing CA, or "dev" for a new one.
+            trust_domain: Defaults to that of the existing CA. For a new CA, it defaults to that of
+                the certificates left in the directory, or "dev".
 
         Raises:
             CredentialsError: As for `open`, or the existing CA has a different trust domain.
         """
         directory = Path(directory)
-        if not any(os.path.lexists(directory / name) for name in ("ca.crt", "ca.key")):
-            return cls.create(directory, trust_domain=trust_domain or "dev")
-        ca = cls.open(directory)
+        if trust_domain and not _existing_ca_file(directory):
+            _check_trust_domain(trust_domain)
+        _make_directory(directory)
+        with locked(directory):
+            if not _existing_ca_file(directory):
+                trust_domain = trust_domain or _previous_trust_domain(directory) or "dev"
+                return cls.create(directory, trust_domain=trust_domain)
+            ca = cls.open(directory)
         if trust_domain is not None and trust_domain != ca.trust_domain:
             raise CredentialsError(
                 f"{directory / 'ca.crt'} belongs to trust domain {ca.trust_domain!r}, not "
@@ -197,23 +210,28 @@ class DevCa:
         """
         node_id = self.check_issue(name, force=True)
         cert_path, key_path = self._paths(name)
-        if not any(map(os.path.lexists, (cert_path, key_path))):
-            return None
         crl_path = self.directory / "ca.crl"
-        try:
-            credentials = QuicConfig(
-                cert_path,
-                key_path,
-                self.directory / "ca.crt",
-                crl_path=crl_path if crl_path.exists() else None,
-            ).credentials
-            if credentials.node_id != node_id:
-                raise CredentialsError(f"{cert_path} belongs to {credentials.node_id}")
-            if credentials.revocation.check(credentials.path, _now()).is_rejected:
-                raise CredentialsError(f"{cert_path} is revoked")
-        except CredentialsError as error:
-            reason = Diagnostic(error).problem
-            raise CredentialsError(f"{reason}; use --force to reissue it, or omit {name}") from None
+        if not os.path.lexists(self.directory):
+            return None
+        with self._locked():
+            if not any(map(os.path.lexists, (cert_path, key_path))):
+                return None
+            _check_readable(cert_path, key_path)
+            try:
+                credentials = QuicConfig(
+                    cert_path,
+                    key_path,
+                    self.directory / "ca.crt",
+                    crl_path=crl_path if crl_path.exists() else None,
+                ).credentials
+                if credentials.node_id != node_id:
+                    raise CredentialsError(f"{cert_path} belongs to {credentials.node_id}")
+                if credentials.revocation.check(credentials.path, _now()).is_rejected:
+                    raise CredentialsError(f"{cert_path} is revoked")
+            except CredentialsError as error:
+                self._read_crl()  # raises if the CRL is at fault, which reissuing would not repair
+                hint = f"use --force to reissue it, or omit {name}"
+                raise CredentialsError(f"{Diagnostic(error).problem}; {hint}") from None
         return Issued(node_id, cert_path, key_path, credentials.leaf.not_valid_after_utc)
 
     def issue(
@@ -221,7 +239,7 @@ class DevCa:
     ) -> Issued:
         """Issue NAME.crt and NAME.key for ``spiffe://<trust-domain>/node/NAME``.
 
-        Each file is written atomically, and the key file is created with mode 0600.
+        A new key file has mode 0600.
 
         Args:
             name: Lowercase letters, digits, ``.``, ``_`` and ``-``.
@@ -233,15 +251,45 @@ class DevCa:
             ConfigError: The name, key type or number of days is invalid.
             CredentialsError: A file cannot be written, or it exists and `force` is not set.
         """
-        node_id = self.check_issue(name, force=force)
-        _check_days(days)
-        cert, key = self._sign(name, node_id, key_type, days)
-        cert_path, key_path = self._paths(name)
-        _write_atomically(key_path, _key_pem(key), mode=0o600, replace=force)
-        _write_atomically(
-            cert_path, cert.public_bytes(serialization.Encoding.PEM), mode=0o644, replace=force
-        )
-        return Issued(node_id, cert_path, key_path, cert.not_valid_after_utc)
+        with self._locked():
+            node_id = self.check_issue(name, force=force)
+            _check_days(days)
+            key = _generate_key(key_type)
+            cert = self._sign(_node_template(node_id), key, days)
+            write_files(self.directory, _pair_files(name, cert, key))
+        return Issued(node_id, *self._paths(name), cert.not_valid_after_utc)
+
+    def renew(self, *names: str, days: int | None = None) -> list[Issued]:
+        """Replace the certificates and keys of all `names`, or of none if there is an error.
+
+        Each certificate keeps its identity, subject and extensions, and gets a new key of the same
+        type. The previous certificate is not revoked.
+
+        Args:
+            names: Nodes whose NAME.crt was issued by this CA. It may have expired.
+            days: The validity period, 1 to 3650, capped at the CA's expiry. Defaults to that of
+                each previous certificate.
+
+        Raises:
+            ConfigError: A name or the number of days is invalid.
+            CredentialsError: A certificate is missing, revoked, from another CA or without its key,
+                the CRL is unusable, or a file cannot be written.
+        """
+        if days is not None:
+            _check_days(days)
+        files: dict[str, bytes] = {}
+        renewed = []
+        with self._locked():
+            crl = self._read_crl()
+            for name in dict.fromkeys(names):
+                node_id, previous = self._read_renewable(name, crl)
+                key = _generate_key_like(previous)
+                lifetime = previous.not_valid_after_utc - previous.not_valid_before_utc
+                cert = self._sign(_renewal_template(previous), key, days or _whole_days(lifetime))
+                files |= _pair_files(name, cert, key)
+                renewed.append(Issued(node_id, *self._paths(name), cert.not_valid_after_utc))
+            write_files(self.directory, files)
+        return renewed
 
     def issue_pem(self, name: str) -> tuple[bytes, bytes]:
         """Return a new certificate and key for `name` as PEM, without writing them.
@@ -253,35 +301,9 @@ class DevCa:
             check_name(name)
             path = f"/node/{name}"
         node_id = NodeId.parse(f"spiffe://{self.trust_domain}{path}").identity
-        cert, key = self._sign(node_id.name, node_id)
+        key = _generate_key("p256")
+        cert = self._sign(_node_template(node_id), key, LEAF_DAYS)
         return cert.public_bytes(serialization.Encoding.PEM), _key_pem(key)
-
-    def _sign(
-        self, name: str, node_id: NodeId, key_type: str = "p256", days: int = LEAF_DAYS
-    ) -> tuple[x509.Certificate, PrivateKey]:
-        key = _generate_key(key_type)
-        now = _now()
-        not_after = min(now + datetime.timedelta(days=days), self.cert.not_valid_after_utc)
-        ca_key_id = self.cert.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
-        authority_key_id = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(ca_key_id)
-        purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-        cert = (
-            x509.CertificateBuilder()
-            .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:64])]))
-            .issuer_name(self.cert.subject)
-            .public_key(key.public_key())
-            .serial_number(x509.random_serial_number())
-            .not_valid_before(max(now - _BACKDATE, self.cert.not_valid_before_utc))
-            .not_valid_after(not_after)
-            .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-            .add_extension(key_usage(ca=False), critical=True)
-            .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
-            .add_extension(_uri_san(node_id), critical=False)
-            .add_extension(_key_identifier(key), critical=False)
-            .add_extension(authority_key_id, critical=False)
-            .sign(self._key, hashes.SHA256())
-        )
-        return cert, key
 
     def revoke(self, *names: str, days: int = CRL_DAYS) -> Path:
         """Add the certificates of `names` to the CRL, ``ca.crl``, and return its path.
@@ -297,50 +319,149 @@ class DevCa:
         """
         _check_days(days)
         path = self.directory / "ca.crl"
+        # Several directories can link to one CRL.
+        crl_directory = path.resolve().parent if os.path.isfile(path) else self.directory
+        with self._locked(), locked(crl_directory):
+            crl = self._read_crl()
+            for name in names:
+                check_name(name)
+                try:
+                    serial = self._read_certificate(name).serial_number
+                except CredentialsError as error:
+                    raise CredentialsError(
+                        f"{Diagnostic(error).problem}; nothing was revoked: check the name and "
+                        "--out, or restore that file from the node's copy"
+                    ) from None
+                entry = x509.RevokedCertificateBuilder().serial_number(serial)
+                crl.entries.setdefault(serial, entry.revocation_date(_now()).build())
+            write_files(self.directory, {path.name: self._sign_crl(crl, days) + crl.other_crls})
+        return path
+
+    def renew_crl(self, *, days: int | None = None) -> Path:
+        """Renew ``ca.crl`` with the same entries, or create an empty CRL. Return its path.
+
+        `days` defaults to the previous CRL's validity period, or 30. Raises as `revoke` does.
+        """
+        with self._locked():
+            return self.revoke(days=self._read_crl().days if days is None else days)
+
+    @contextlib.contextmanager
+    def _locked(self) -> Iterator[None]:
+        """Lock the directory, and check that its CA is still this one."""
+        with locked(self.directory):
+            # The key identifies the CA, because ca.crt doubles as the nodes' trust bundle.
+            path = self.directory / "ca.key"
+            if self._is_stored and os.path.exists(path):
+                key = read_private_key(read_file(path), str(path))
+                if key.public_key() != self._key.public_key():
+                    raise CredentialsError(
+                        f"{path} was replaced by another CA; load that one with DevCa.open"
+                    )
+            yield
+
+    def _sign(
+        self, template: x509.CertificateBuilder, key: PrivateKey, days: int
+    ) -> x509.Certificate:
         now = _now()
-        entries, last_crl_number = self._read_crl(path) if os.path.lexists(path) else ({}, 0)
-        for name in names:
-            check_name(name)
-            cert_path, _ = self._paths(name)
-            pem = read_file(cert_path)
-            try:
-                cert = x509.load_pem_x509_certificate(pem)
-                cert.verify_directly_issued_by(self.cert)
-            except (ValueError, TypeError, InvalidSignature):
-                raise CredentialsError(f"{cert_path} was not issued by this CA") from None
-            entry_builder = x509.RevokedCertificateBuilder().serial_number(cert.serial_number)
-            entries.setdefault(cert.serial_number, entry_builder.revocation_date(now).build())
-        ca_key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
+        not_before = max(now - _BACKDATE, self.cert.not_valid_before_utc)
+        not_after = min(now + datetime.timedelta(days=days), self.cert.not_valid_after_utc)
+        if not_after <= max(now, not_before):
+            raise CredentialsError(
+                f"the CA is valid from {self.cert.not_valid_before_utc:%Y-%m-%d} to "
+                f"{self.cert.not_valid_after_utc:%Y-%m-%d}, but the clock reads {now:%Y-%m-%d}; "
+                f"correct the clock, or {_replacement_hint(self.directory)}"
+            )
+        return (
+            template.issuer_name(self.cert.subject)
+            .public_key(key.public_key())
+            .serial_number(x509.random_serial_number())
+            .not_valid_before(not_before)
+            .not_valid_after(not_after)
+            .add_extension(_key_identifier(key), critical=False)
+            .add_extension(self._authority_key_id(), critical=False)
+            .sign(self._key, hashes.SHA256())
+        )
+
+    def _authority_key_id(self) -> x509.AuthorityKeyIdentifier:
+        key_id = extension_of(self.cert, x509.SubjectKeyIdentifier) or _key_identifier(self._key)
+        return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(key_id)
+
+    def _read_certificate(self, name: str) -> x509.Certificate:
+        """Return NAME.crt, which this CA must have issued."""
+        path, _ = self._paths(name)
+        cert = _read_certificates(path)[0]
+        try:
+            cert.verify_directly_issued_by(self.cert)
+        except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+            raise CredentialsError(f"{path} was not issued by this CA") from None
+        return cert
+
+    def _read_renewable(self, name: str, crl: _CrlContents) -> tuple[NodeId, x509.Certificate]:
+        check_name(name)
+        cert_path, key_path = self._paths(name)
+        _check_readable(cert_path, key_path)
+        try:
+            cert = self._read_certificate(name)
+            if cert.serial_number in crl.entries:
+                raise CredentialsError(f"{cert_path} is revoked")
+            if is_ca(cert) or len(uris_of(cert)) != 1:
+                raise CredentialsError(f"{cert_path} is not a node certificate")
+            key = read_private_key(read_file(key_path), str(key_path))
+            if key.public_key() != public_key_of(cert):
+                raise CredentialsError(f"{key_path} does not match {cert_path}")
+            return NodeId.parse(uris_of(cert)[0]), cert
+        except ConfigError as error:
+            raise CredentialsError(
+                f"{Diagnostic(error).problem}; nothing was renewed: omit {name}, or admit it with "
+                f"a new certificate: {_command(self.directory, '--force', name)}"
+            ) from None
+
+    def _read_crl(self) -> _CrlContents:
+        path = self.directory / "ca.crl"
+        contents = _CrlContents()
+        if not os.path.lexists(path):
+            return contents
+        _check_readable(path)
+        try:
+            is_found = False
+            for der in extract_crls(read_file(path), path.name):
+                crl = x509.load_der_x509_crl(der)
+                if not crl.is_signature_valid(self._key.public_key()):
+                    contents.other_crls += crl.public_bytes(serialization.Encoding.PEM)
+                    continue
+                is_found = True
+                contents.entries |= {
+                    item.serial_number: item for item in crl if is_revocation(item)
+                }
+                contents.number = max(contents.number, crl_number(crl))
+                if crl.next_update_utc is not None:
+                    contents.days = _whole_days(crl.next_update_utc - crl.last_update_utc)
+            if is_found:
+                return contents
+            problem = f"{path} was not signed by {self.directory / 'ca.crt'}"
+        except CredentialsError as error:
+            problem = str(error)
+        except (ValueError, x509.InvalidVersion):
+            problem = f"{path} is damaged"
+        raise CredentialsError(
+            f"{problem}; restore it, or remove it and start a new CRL with every name that must "
+            f"stay revoked: {_command(self.directory, '[NAME...]', subcommand='revoke')}"
+        )
+
+    def _sign_crl(self, contents: _CrlContents, days: int) -> bytes:
+        now = _now()
         builder = (
             x509.CertificateRevocationListBuilder()
             .issuer_name(self.cert.subject)
             .last_update(now)
             .next_update(now + datetime.timedelta(days=days))
             # RFC 5280 requires both extensions (sections 5.2.1 and 5.2.3).
-            .add_extension(x509.CRLNumber(last_crl_number + 1), critical=False)
-            .add_extension(ca_key_id, critical=False)
+            .add_extension(x509.CRLNumber(contents.number + 1), critical=False)
+            .add_extension(self._authority_key_id(), critical=False)
         )
-        for entry in entries.values():
+        for entry in contents.entries.values():
             builder = builder.add_revoked_certificate(entry)
-        crl = builder.sign(self._key, hashes.SHA256())
-        _write_atomically(
-            path, crl.public_bytes(serialization.Encoding.PEM), mode=0o644, replace=True
-        )
-        return path
-
-    def _read_crl(self, path: Path) -> tuple[dict[int, x509.RevokedCertificate], int]:
-        """Return a CRL's entries by serial number, and its CRL number."""
-        pem = read_file(path)
-        try:
-            crl = x509.load_pem_x509_crl(pem)
-            entries = {entry.serial_number: entry for entry in crl if is_revocation(entry)}
-            number = crl_number(crl)
-        except (ValueError, x509.InvalidVersion):
-            raise CredentialsError(f"{path} is damaged; remove it to start a new CRL") from None
-        if not crl.is_signature_valid(self._key.public_key()):
-            problem = f"{path} was not signed by {self.directory / 'ca.crt'}"
-            raise CredentialsError(f"{problem}; remove it to start a new CRL")
-        return entries, number
+        return builder.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
     def _paths(self, name: str) -> tuple[Path, Path]:
         return self.directory / f"{name}.crt", self.directory / f"{name}.key"
@@ -368,6 +489,19 @@ def _check_days(days: int) -> None:
         raise ConfigError(f"days is {days}; must be 1 to {MAX_DAYS}")
 
 
+def _whole_days(lifetime: datetime.timedelta) -> int:
+    return min(max(1, round(lifetime / datetime.timedelta(days=1))), MAX_DAYS)
+
+
+def _check_trust_domain(trust_domain: str) -> None:
+    if "/" in trust_domain or "#" in trust_domain:
+        raise ConfigError(
+            f"trust domain {trust_domain!r} must not contain '/' or '#'; use a name such as "
+            "example.org"
+        )
+    NodeId.parse(f"spiffe://{trust_domain}/node/ca")
+
+
 def _generate_key(key_type: str) -> PrivateKey:
     match key_type:
         case "p256":
@@ -379,6 +513,41 @@ def _generate_key(key_type: str) -> PrivateKey:
         case "rsa":
             return rsa.generate_private_key(public_exponent=65537, key_size=3072)
     raise ConfigError(f"key type is {key_type!r}; allowed: {', '.join(KEY_TYPES)}")
+
+
+def _generate_key_like(cert: x509.Certificate) -> PrivateKey:
+    match public_key := cert.public_key():
+        case ec.EllipticCurvePublicKey():
+            return ec.generate_private_key(public_key.curve)
+        case ed25519.Ed25519PublicKey():
+            return ed25519.Ed25519PrivateKey.generate()
+        case rsa.RSAPublicKey() if public_key.key_size >= 2048:
+            return rsa.generate_private_key(public_exponent=65537, key_size=public_key.key_size)
+    raise CredentialsError(f"{uris_of(cert)[0]} has an unsupported key type; {REISSUE_HINT}")
+
+
+def _node_template(node_id: NodeId) -> x509.CertificateBuilder:
+    purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+    return (
+        x509.CertificateBuilder()
+        .subject_name(_common_name(node_id.name))
+        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+        .add_extension(key_usage(ca=False), critical=True)
+        .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
+        .add_extension(_uri_san(node_id), critical=False)
+    )
+
+
+def _renewal_template(previous: x509.Certificate) -> x509.CertificateBuilder:
+    template = x509.CertificateBuilder().subject_name(previous.subject)
+    for extension in previous.extensions:
+        if not isinstance(extension.value, x509.SubjectKeyIdentifier | x509.AuthorityKeyIdentifier):
+            template = template.add_extension(extension.value, extension.critical)
+    return template
+
+
+def _common_name(text: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text[:_MAX_COMMON_NAME])])
 
 
 def key_usage(*, ca: bool) -> x509.KeyUsage:
@@ -412,35 +581,100 @@ def _key_pem(key: PrivateKey) -> bytes:
     )
 
 
-def _trust_domain_of(cert: x509.Certificate, path: Path) -> str:
+def _pair_files(name: str, cert: x509.Certificate, key: PrivateKey) -> dict[str, bytes]:
+    return {
+        f"{name}.key": _key_pem(key),
+        f"{name}.crt": cert.public_bytes(serialization.Encoding.PEM),
+    }
+
+
+def _read_certificates(path: Path) -> list[x509.Certificate]:
+    return load_certificates(read_file(path), str(path))
+
+
+def _make_directory(directory: Path) -> None:
     try:
-        names = cert.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        (uri,) = names.get_values_for_type(x509.UniformResourceIdentifier)
-        return NodeId.parse(f"{uri}/node/ca").trust_domain
-    except (x509.ExtensionNotFound, ValueError):
+        directory.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
         raise CredentialsError(
-            f"{path} was not created by this command: it names no trust domain "
-            "(URI:spiffe://<trust-domain>)"
+            f"cannot create directory {directory}: {error.strerror}; choose another with --out"
         ) from None
 
 
-def _write_atomically(path: Path, content: bytes, *, mode: int, replace: bool) -> None:
-    """Write a file atomically with the given mode. Overwrite it only if `replace` is set."""
-    temp_path = path.with_name(f".{path.name}.{secrets.token_hex(6)}")
+def _existing_ca_file(directory: Path) -> Path | None:
+    return next(filter(os.path.lexists, (directory / "ca.crt", directory / "ca.key")), None)
+
+
+def _check_readable(*paths: Path) -> None:
+    """Report missing permissions separately, because they are no reason to replace a file."""
+    for path in paths:
+        if os.path.exists(path) and not os.access(path, os.R_OK, effective_ids=True):
+            raise CredentialsError(
+                f"cannot read {path}: permission denied for uid {os.geteuid()}; run the command as "
+                "root"
+            )
+
+
+def _load_ca(directory: Path) -> tuple[str, x509.Certificate, ec.EllipticCurvePrivateKey]:
+    """Return the trust domain, certificate and key of the CA in `directory`."""
+    cert_path = directory / "ca.crt"
+    key_path = directory / "ca.key"
+    _check_readable(cert_path, key_path)
     try:
-        descriptor = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-        try:
-            with os.fdopen(descriptor, "wb") as file:
-                file.write(content)
-                file.flush()
-                system.sync(file.fileno())
-            if replace:
-                os.replace(temp_path, path)
-            else:
-                os.link(temp_path, path)  # unlike rename, this fails if the target exists
-        finally:
-            temp_path.unlink(missing_ok=True)
-    except FileExistsError:
-        raise CredentialsError(f"{path} exists; use --force to overwrite it") from None
-    except OSError as error:
-        raise CredentialsError(f"cannot write {path}: {error.strerror}") from None
+        certs = _read_certificates(cert_path)
+        key = read_private_key(read_file(key_path), str(key_path))
+        # During a rotation, ca.crt holds several CAs.
+        versions = [cert for cert in certs if public_key_of(cert) == key.public_key()]
+        if not versions:
+            raise CredentialsError(f"{key_path} does not match {cert_path}")
+    except CredentialsError as error:
+        hint = f"restore the original file, or {_replacement_hint(directory)}"
+        raise CredentialsError(f"{Diagnostic(error).problem}; {hint}") from None
+    now = _now()
+    cert = max(versions, key=lambda ca: (ca.not_valid_before_utc <= now, ca.not_valid_after_utc))
+    if cert.not_valid_after_utc <= now:
+        raise CredentialsError(
+            f"{cert_path} expired at {cert.not_valid_after_utc:%Y-%m-%d %H:%M:%S} UTC; "
+            f"{_replacement_hint(directory)}"
+        )
+    trust_domain = _trust_domain_of(cert)
+    if trust_domain is None:
+        problem = "it names no trust domain (URI:spiffe://<trust-domain>)"
+    elif not is_ca(cert) or not isinstance(key, ec.EllipticCurvePrivateKey):
+        problem = "it is not a CA with an ECDSA key"
+    else:
+        return trust_domain, cert, key
+    raise CredentialsError(
+        f"{cert_path} was not created by this command: {problem}; choose another directory with "
+        "--out"
+    )
+
+
+def _trust_domain_of(cert: x509.Certificate) -> str | None:
+    try:
+        (uri,) = uris_of(cert)
+        return NodeId.parse(f"{uri}/node/ca").trust_domain
+    except ValueError:
+        return None
+
+
+def _previous_trust_domain(directory: Path) -> str | None:
+    """Return the trust domain of the certificates in `directory`, if they agree on one."""
+    domains = set()
+    for path in filter(os.path.isfile, directory.glob("*.crt")):
+        with contextlib.suppress(CredentialsError):
+            domains.add(_trust_domain_of(_read_certificates(path)[0]))
+    domains.discard(None)
+    return domains.pop() if len(domains) == 1 else None
+
+
+def _replacement_hint(directory: Path) -> str:
+    trust_domain = _previous_trust_domain(directory) or "DOMAIN"
+    command = _command(directory, "--trust-domain", trust_domain, "--force", "NAME...")
+    return f"remove ca.crt, ca.key and any ca.crl, and reissue all nodes from a new CA: {command}"
+
+
+def _command(directory: Path, *arguments: str, subcommand: str = "") -> str:
+    """Return a `certs` command line for an error message."""
+    words = ("plumtree-quic certs", subcommand, "--out", shlex.quote(str(directory)), *arguments)
+    return " ".join(filter(None, words))

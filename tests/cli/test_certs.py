@@ -9,7 +9,7 @@ import sys
 
 import pytest
 from cryptography import x509
-from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, pkcs12
+from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, pkcs12
 
 from plumtree_quic import NodeId, Policy, QuicConfig
 from plumtree_quic.cli.main import COMMANDS, run
@@ -253,6 +253,15 @@ def test_revoke_help_explains_the_workflow(capsys):
 
 
 # --- inspect ------------------------------------------------------------------------------------
+
+
+def test_inspect_rejects_a_damaged_public_key(out, capsys):
+    run(["certs", "--out", str(out), "a"])
+    cert = x509.load_pem_x509_certificate((out / "a.crt").read_bytes())
+    coordinate = cert.public_key().public_numbers().x.to_bytes(32)
+    (out / "a.crt").write_bytes(cert.public_bytes(Encoding.DER).replace(coordinate, bytes(32)))
+    assert run(["certs", "inspect", str(out / "a.crt")]) == 1
+    assert "REJECTED" in capsys.readouterr().out
 
 
 def test_inspect_shows_the_values_that_deny_rules_need(out, capsys):

@@ -155,7 +155,7 @@ def test_scripts_print_their_help_without_running_anything(script):
 
 @pytest.mark.parametrize(
     "words",
-    [*(each.values[0] for each in ALL_COMMANDS), ("certs", "inspect"), ("certs", "revoke")],
+    [*(each.values[0] for each in ALL_COMMANDS), *(("certs", name) for name in certs.SUBCOMMANDS)],
     ids=" ".join,
 )
 def test_help_ends_with_examples_that_parse(words, capsys):
@@ -169,7 +169,7 @@ def test_help_ends_with_examples_that_parse(words, capsys):
         _, called, rest = group.resolve_command(click.Context(group), arguments)
         while isinstance(called, click.Group) and rest and rest[0] in called.commands:
             called = called.commands[rest.pop(0)]
-        if called is certs.certs and rest[0] in ("inspect", "revoke"):
+        if called is certs.certs and rest[0] in certs.SUBCOMMANDS:
             called = getattr(certs, rest.pop(0))
         called.make_parser(click.Context(called)).parse_args(rest)  # raises for unknown options
 

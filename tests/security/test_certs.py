@@ -90,13 +90,6 @@ def test_private_key_is_created_with_mode_0600(ca, monkeypatch):
     assert keys[0][1] == 0o600
 
 
-def test_force_resets_the_mode_of_a_readable_key(ca):
-    issued = ca.issue("a")
-    issued.key_path.chmod(0o644)
-    ca.issue("a", force=True)
-    assert mode(issued.key_path) == 0o600
-
-
 def test_no_temporary_file_is_left(ca):
     ca.issue("a")
     with pytest.raises(CredentialsError):

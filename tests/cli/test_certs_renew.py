@@ -1,0 +1,179 @@
+"""`certs renew`, and the advice that `certs` gives about a damaged or expired CA."""
+
+import datetime
+import shlex
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+
+from plumtree_quic import CredentialsError, QuicConfig
+from plumtree_quic.cli.main import run
+from plumtree_quic.security import certs
+from plumtree_quic.security.certs import KEY_TYPES, DevCa
+from plumtree_quic.security.diagnostics import describe_key
+
+OUT = Path("my ca")
+
+
+@pytest.fixture(autouse=True)
+def _in_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def cli(arguments):
+    return run(["certs", *arguments.split(), "--out", str(OUT)])
+
+
+def cli_days_ago(days, arguments):
+    then = certs._now() - datetime.timedelta(days=days)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(certs, "_now", lambda: then)
+        assert cli(arguments) == 0
+
+
+def load(name):
+    return QuicConfig(OUT / f"{name}.crt", OUT / f"{name}.key", OUT / "ca.crt").credentials
+
+
+def lifetime(cert):
+    return (cert.not_valid_after_utc - cert.not_valid_before_utc).days
+
+
+def follow_advice(capsys, names=""):
+    """Run the command that the last error ends with."""
+    command = capsys.readouterr().err.rpartition(": plumtree-quic ")[2]
+    assert run(shlex.split(command.replace("[NAME...]", names).replace("NAME...", names))) == 0
+
+
+@pytest.mark.parametrize("key_type", KEY_TYPES)
+def test_renewal_keeps_identity_key_type_and_lifetime(key_type):
+    cli(f"--trust-domain shop --key-type {key_type} --days 9 a")
+    old = load("a").leaf
+    assert cli("renew a") == 0
+    new = load("a").leaf
+    assert load("a").node_id == "spiffe://shop/node/a"
+    assert (new.subject, lifetime(new)) == (old.subject, 9)
+    assert describe_key(new.public_key()) == describe_key(old.public_key())
+    assert new.public_key() != old.public_key()
+    assert not (OUT / "renew.crt").exists()
+
+
+def test_renewal_keeps_an_identity_that_differs_from_the_file_name():
+    cert, key = DevCa.create(OUT).issue_pem("/ns/prod/sa/api")
+    (OUT / "a.crt").write_bytes(cert)
+    (OUT / "a.key").write_bytes(key)
+    assert cli("renew --days 3 a") == 0
+    assert (load("a").node_id, lifetime(load("a").leaf)) == ("spiffe://dev/ns/prod/sa/api", 3)
+
+
+def test_expired_certificate_is_renewed_until_the_ca_expires(capsys):
+    cli_days_ago(3640, "a")
+    assert cli("renew a") == 0
+    assert "when the CA expires" in capsys.readouterr().out
+    assert lifetime(load("a").leaf) == 10
+
+
+@pytest.mark.parametrize("name", ["unknown", "revoked", "keyless", "mismatched", "foreign"])
+def test_one_unrenewable_name_renews_nothing(capsys, name):
+    cli("a revoked keyless mismatched")
+    cli("revoke revoked")
+    (OUT / "keyless.key").unlink()
+    (OUT / "mismatched.key").write_bytes((OUT / "a.key").read_bytes())
+    DevCa.make(OUT, "dev").issue("foreign")
+    before = {path: path.read_bytes() for path in OUT.iterdir()}
+    assert cli(f"renew --crl a {name}") == 1
+    assert {path: path.read_bytes() for path in OUT.iterdir()} == before
+    follow_advice(capsys)
+    assert cli(f"renew a {name}") == 0
+
+
+@pytest.mark.parametrize("arguments", ["renew", "--days 3 renew a", "renew --crl dev/ca.crl"])
+def test_usage_error_creates_nothing(arguments):
+    assert cli(arguments) == 2
+    assert not OUT.exists()
+
+
+def test_crl_renewal_keeps_entries_and_lifetime(capsys):
+    cli_days_ago(9, "a")
+    cli_days_ago(9, "renew --crl")
+    assert capsys.readouterr().out.endswith("ca.crl: created\n")
+    cli_days_ago(9, "revoke --days 7 a")
+    assert cli("renew --crl") == 0
+    crl = x509.load_pem_x509_crl((OUT / "ca.crl").read_bytes())
+    assert [entry.serial_number for entry in crl] == [load("a").leaf.serial_number]
+    assert crl.next_update_utc > certs._now()
+    assert (crl.next_update_utc - crl.last_update_utc).days == 7
+
+
+def test_second_ca_in_the_files_is_kept_during_a_rotation():
+    cli("a")
+    cli("revoke")
+    other_crl = DevCa.create("other").revoke().read_bytes()
+    for name in ("ca.crt", "ca.crl"):
+        (OUT / name).write_bytes(Path("other", name).read_bytes() + (OUT / name).read_bytes())
+    assert [cli("renew a"), cli("revoke a"), cli("renew a")] == [0, 0, 1]
+    assert other_crl in (OUT / "ca.crl").read_bytes()
+
+
+@pytest.mark.parametrize("command", ["renew a", "renew --crl", "revoke a"])
+def test_advice_for_a_missing_ca_works(capsys, command):
+    assert cli(command) == 1
+    assert not OUT.exists()
+    follow_advice(capsys, "a")
+    assert cli(command) == 0
+
+
+@pytest.mark.parametrize("command", ["a", "renew a", "revoke a"])
+@pytest.mark.parametrize("damaged", ["expired", "ca.crt", "ca.key"])
+def test_advice_for_an_unusable_ca_keeps_the_identities(capsys, damaged, command):
+    cli_days_ago(4000 if damaged == "expired" else 0, "--trust-domain shop a")
+    if damaged != "expired":
+        (OUT / damaged).write_bytes(b"")
+    assert cli(command) == 1
+    for path in OUT.glob("ca.*"):
+        path.unlink()
+    follow_advice(capsys, "a")
+    assert load("a").node_id == "spiffe://shop/node/a"
+    assert cli(command) == 0
+
+
+def test_new_ca_inherits_the_trust_domain_of_the_remaining_certificates():
+    cli("--trust-domain shop a")
+    for path in OUT.glob("ca.*"):
+        path.unlink()
+    assert cli("--force a") == 0
+    assert load("a").node_id == "spiffe://shop/node/a"
+
+
+@pytest.mark.parametrize("command", ["renew a", "renew --crl", "revoke a"])
+def test_advice_for_a_damaged_crl_works(capsys, command):
+    cli("a b")
+    (OUT / "ca.crl").write_bytes(b"")
+    assert cli(command) == 1
+    (OUT / "ca.crl").unlink()
+    follow_advice(capsys, "b")
+    assert [cli(command), cli("renew b")] == [0, 1]
+
+
+@pytest.mark.parametrize("days", [-400, 4000])
+def test_ca_signs_nothing_outside_its_validity_period(monkeypatch, days):
+    ca = DevCa.create(OUT)
+    then = certs._now() + datetime.timedelta(days=days)
+    monkeypatch.setattr(certs, "_now", lambda: then)
+    with pytest.raises(CredentialsError, match="correct the clock"):
+        ca.issue("a")
+
+
+@pytest.mark.parametrize("name", ["a.key", "ca.key", "ca.crl"])
+def test_unreadable_file_is_not_reported_as_damaged(capsys, monkeypatch, name):
+    cli("a")
+    cli("revoke")
+    monkeypatch.setattr("os.access", lambda path, *_, **__: path.name != name)
+    assert cli("renew a") == 1
+    assert capsys.readouterr().err.endswith("; run the command as root\n")
+
+
+def test_longest_trust_domain_works():
+    assert cli(f"--trust-domain {'t' * 255} a") == 0
+    assert load("a").node_id.trust_domain == "t" * 255
