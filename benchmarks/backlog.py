@@ -4,21 +4,22 @@
     python -m benchmarks.backlog --keys 1000 --crash
 
 Replicas whose function takes 20 ms fall behind, and then another one joins. With --crash, one is
-killed afterward. The exit status is 1 if a running member was suspected, or if the group finished
-no message for over two seconds.
+killed afterward. The exit status is 1 if a running member was suspected, if the group finished no
+message for over two seconds, or if the backlog ran out during the measurement.
 """
 
 import argparse
 import asyncio
-import contextlib
 import itertools
 import json
 import logging
+import os
 import sys
-import tempfile
 import time
 from pathlib import Path
 
+from benchmarks.cleanup import clean_exit
+from benchmarks.processes import read_line, supervise
 from plumtree_quic import Delegate, Message, Node, QuicConfig, system
 from plumtree_quic.node.application import ApplicationStatus
 from plumtree_quic.security.certs import DevCa
@@ -77,7 +78,7 @@ class Replica:
 
     async def poll(self) -> dict:
         self.process.stdin.write(b"\n")
-        self.state = json.loads(await self.process.stdout.readline())
+        self.state = json.loads(await read_line(self.process))
         self.finished_at += self.state["finished_at"]
         return self.state
 
@@ -98,56 +99,55 @@ async def measure(options: argparse.Namespace, folder: Path) -> bool:
             stdout=pipe,
             limit=1 << 24,
         )
+        supervisor.watch(f"replica {len(replicas)}", process)
         replicas.append(replica := Replica(process))
         await replica.poll()
         return replica
 
     async def longest_pause_s(since: float, running: list[Replica]) -> float:
         until = time.monotonic()
-        await asyncio.gather(*(each.poll() for each in running))
+        states = await asyncio.gather(*(each.poll() for each in running))
+        if not any(each["backlog"] for each in states):
+            raise SystemExit("error: the backlog ran out during the measurement; raise --messages")
         times = sorted(at for each in replicas for at in each.finished_at if since < at < until)
         return max(later - at for at, later in itertools.pairwise([since, *times, until]))
 
-    async with make_node(folder, "api", suspicions) as api, asyncio.timeout(TIMEOUT_S):
-        try:
-            for _ in range(options.replicas):
-                await start()
-            first = replicas[0]
-            idle_mb = replicas[0].state["memory_mb"]
-            while (missing := options.messages - (await first.poll())["backlog"]) > 0:
-                for _ in range(max(missing, 1_000) // options.batch):
-                    receipt = await api.broadcast_many(
-                        [bytes(options.size)] * options.batch, "orders"
-                    )
-                    await asyncio.sleep(0)
-                await receipt.covered(timeout=TIMEOUT_S)
-            backlog = first.state["backlog"]
-            added_mb = first.state["memory_mb"] - idle_mb
-            print(f"backlog: {backlog:,} messages, {added_mb:.0f} MB more on a replica")
-            started_at = time.monotonic()
+    async with (
+        make_node(folder, "api", suspicions) as api,
+        asyncio.timeout(TIMEOUT_S),
+        supervise() as supervisor,
+    ):
+        for _ in range(options.replicas):
             await start()
-            ready_s = time.monotonic() - started_at
-            await asyncio.sleep(AFTER_JOIN_S)
-            pause_s = await longest_pause_s(started_at, replicas)
-            print(f"join: ready after {ready_s:.1f} s, longest pause {pause_s:.2f} s")
-            if options.crash:
-                started_at = time.monotonic()
-                first.process.kill()
-                await asyncio.sleep(AFTER_CRASH_S)
-                crash_pause_s = await longest_pause_s(started_at, replicas[1:])
-                print(f"crash: longest pause {crash_pause_s:.2f} s")
-                pause_s = max(pause_s, crash_pause_s)
-            suspected = {name for each in replicas for name in each.state["suspected"]}
-            suspected.update(suspicions.members)
-            wrongly = sorted(
-                each for each in suspected if not (options.crash and each[-2:] == "#0")
-            )
-            print(f"running members suspected: {', '.join(wrongly) or 'none'}")
-        finally:
-            for each in replicas:
-                with contextlib.suppress(ProcessLookupError):
-                    each.process.kill()
-                await each.process.communicate()
+        first = replicas[0]
+        idle_mb = replicas[0].state["memory_mb"]
+        while (missing := options.messages - (await first.poll())["backlog"]) > 0:
+            for _ in range(max(missing, 1_000) // options.batch):
+                payloads = [os.urandom(options.size) for _ in range(options.batch)]
+                receipt = await api.broadcast_many(payloads, "orders")
+                await asyncio.sleep(0)
+            await receipt.covered(timeout=TIMEOUT_S)
+        backlog = first.state["backlog"]
+        added_mb = first.state["memory_mb"] - idle_mb
+        print(f"backlog: {backlog:,} messages, {added_mb:.0f} MB more on a replica")
+        started_at = time.monotonic()
+        await start()
+        ready_s = time.monotonic() - started_at
+        await asyncio.sleep(AFTER_JOIN_S)
+        pause_s = await longest_pause_s(started_at, replicas)
+        print(f"join: ready after {ready_s:.1f} s, longest pause {pause_s:.2f} s")
+        if options.crash:
+            started_at = time.monotonic()
+            supervisor.expect_exit(first.process)
+            first.process.kill()
+            await asyncio.sleep(AFTER_CRASH_S)
+            crash_pause_s = await longest_pause_s(started_at, replicas[1:])
+            print(f"crash: longest pause {crash_pause_s:.2f} s")
+            pause_s = max(pause_s, crash_pause_s)
+        suspected = {name for each in replicas for name in each.state["suspected"]}
+        suspected.update(suspicions.members)
+        wrongly = sorted(each for each in suspected if not (options.crash and each[-2:] == "#0"))
+        print(f"running members suspected: {', '.join(wrongly) or 'none'}")
     return pause_s <= MAX_PAUSE_S and not wrongly
 
 
@@ -170,8 +170,8 @@ def main() -> int:
         folder, instance, seed = options.serve
         asyncio.run(serve(Path(folder), instance, seed, options.keys))
         return 0
-    with tempfile.TemporaryDirectory() as folder:
-        return int(not asyncio.run(measure(options, Path(folder))))
+    with clean_exit() as folder:
+        return int(not asyncio.run(measure(options, folder)))
 
 
 if __name__ == "__main__":

@@ -3,13 +3,13 @@
     python -m benchmarks.clients [--count 20000] [--size 100] [--rounds 3] [--json]
 
 The node runs in its own process and the client in this one. Each result is the best of several
-rounds, because background load can only lower it. CPU is per message, for both processes together.
+rounds after a warm-up, because background load can only lower it. CPU is per message, for both
+processes together.
 """
 
 import argparse
 import asyncio
 import json
-import multiprocessing
 import os
 import tempfile
 import time
@@ -17,6 +17,8 @@ from collections.abc import Callable, Iterator
 from multiprocessing.connection import Connection
 from pathlib import Path
 
+from benchmarks.cleanup import clean_exit
+from benchmarks.processes import spawn
 from plumtree_quic import AsyncClient, Client, Node, PlumtreeConfig, QuicConfig
 from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.security.certs import DevCa
@@ -25,8 +27,8 @@ CONCURRENCY = 64
 TIMEOUT_S = 120.0
 
 
-async def serve(directory: str, commands: Connection) -> None:
-    """Run a node. Each command gives the count and size of messages to broadcast."""
+async def serve(commands: Connection, directory: str, payloads: list[bytes]) -> None:
+    """Run a node, which broadcasts the payloads on each command."""
     authority = DevCa.create(directory, trust_domain="bench")
     cert = authority.issue("a")
     quic = QuicConfig(cert.cert_path, cert.key_path, Path(directory) / "ca.crt")
@@ -34,14 +36,12 @@ async def serve(directory: str, commands: Connection) -> None:
         control = ControlServer(node, directory)
         await control.start()
         commands.send(os.getpid())
-        while command := await asyncio.to_thread(commands.recv):
-            count, size = command
-            await node.broadcast_many([bytes(size)] * count, "out")
-        await control.close()
+        while await asyncio.to_thread(commands.recv):
+            await node.broadcast_many(payloads, "out")
 
 
-def run_node(directory: str, commands: Connection) -> None:
-    asyncio.run(serve(directory, commands))
+def run_node(commands: Connection, directory: str, payloads: list[bytes]) -> None:
+    asyncio.run(serve(commands, directory, payloads))
 
 
 def cpu_s(process: int) -> float:
@@ -52,39 +52,40 @@ def cpu_s(process: int) -> float:
 
 
 def cases(
-    client: Client, commands: Connection, count: int, size: int
+    client: Client, commands: Connection, payloads: list[bytes]
 ) -> Iterator[tuple[str, int, Callable[[], object]]]:
     """Yield each case's name, message count and workload."""
-    payload = bytes(size)
+    count = len(payloads)
     few = max(1, count // 10)
 
     def one_by_one() -> None:
-        for _ in range(few):
+        for payload in payloads[:few]:
             client.broadcast(payload, "in")
 
     def while_subscribed() -> None:
         with Client(client._directory) as other, other.subscribe("idle"):
-            for _ in range(few):
+            for payload in payloads[:few]:
                 other.broadcast(payload, "in")
 
     async def concurrent() -> None:
+        remaining = iter(payloads)
         async with AsyncClient(client._directory) as other:
 
             async def send() -> None:
                 for _ in range(few // CONCURRENCY):
-                    await other.broadcast(payload, "in")
+                    await other.broadcast(next(remaining), "in")
 
             await asyncio.gather(*(send() for _ in range(CONCURRENCY)))
 
     def read() -> None:
         with client.subscribe("out") as messages:
-            commands.send((count, size))
+            commands.send("broadcast")
             for _ in range(count):
                 messages.get(TIMEOUT_S)
 
     async def read_async() -> None:
         async with AsyncClient(client._directory) as other, other.subscribe("out") as messages:
-            commands.send((count, size))
+            commands.send("broadcast")
             for _ in range(count):
                 await anext(messages)
 
@@ -96,21 +97,22 @@ def cases(
         lambda: asyncio.run(concurrent()),
     )
     if hasattr(client, "broadcast_many"):
-        yield "broadcast_many", count, lambda: client.broadcast_many([payload] * count, "in")
+        yield "broadcast_many", count, lambda: client.broadcast_many(payloads, "in")
     yield "subscription, one thread", count, read
     yield "subscription, asyncio", count, lambda: asyncio.run(read_async())
 
 
 def measure(args: argparse.Namespace) -> list[dict]:
-    spawn = multiprocessing.get_context("spawn")
-    parent_end, child_end = spawn.Pipe()
+    payloads = [os.urandom(args.size) for _ in range(args.count)]
     rows = []
-    with tempfile.TemporaryDirectory(prefix="plumtree-") as directory:
-        node = spawn.Process(target=run_node, args=(directory, child_end))
-        node.start()
-        process = parent_end.recv()
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        spawn(run_node, {"the node": (directory, payloads)}) as (commands,),
+    ):
+        process = commands.recv()
         with Client(directory, timeout=TIMEOUT_S) as client:
-            for name, count, work in cases(client, parent_end, args.count, args.size):
+            for name, count, work in cases(client, commands, payloads):
+                work()  # warm-up
                 best = {"case": name, "per_s": 0.0, "cpu_us": 0.0}
                 for _ in range(args.rounds):
                     started_at = time.perf_counter()
@@ -121,8 +123,6 @@ def measure(args: argparse.Namespace) -> list[dict]:
                     if rate > best["per_s"]:
                         best |= {"per_s": round(rate), "cpu_us": round(used_us, 1)}
                 rows.append(best)
-        parent_end.send(None)
-        node.join()
     return rows
 
 
@@ -143,4 +143,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    with clean_exit():
+        main()

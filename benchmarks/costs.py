@@ -12,6 +12,7 @@ import asyncio
 import sys
 from functools import partial
 
+from benchmarks.cleanup import clean_exit
 from benchmarks.compare import report
 from benchmarks.compare.__main__ import CASES
 from benchmarks.compare.run import (
@@ -42,6 +43,9 @@ async def measure(engines: list[str], repeats: int) -> dict[tuple[Case, float], 
             for case in cases:
                 turns = await take_turns(clusters, partial(broadcast, case), repeats)
                 rows[case, linger] = [median(each) for each in turns.values()]
+                for engine, results in turns.items():
+                    for caveat in report.caveats(results):
+                        print(f"{engine}, {case}, linger={linger:g}: {caveat}")
     return rows
 
 
@@ -75,4 +79,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    with clean_exit():
+        main()

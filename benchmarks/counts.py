@@ -38,6 +38,7 @@ from typing import ClassVar
 
 import attrs
 
+from benchmarks.cleanup import clean_exit
 from benchmarks.compare.run import Case
 
 BASELINE = Path(__file__).with_suffix(".json")
@@ -441,4 +442,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    with clean_exit():
+        main()

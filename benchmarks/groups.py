@@ -24,10 +24,12 @@ from functools import partial
 
 import attrs
 
+from benchmarks.cleanup import clean_exit
 from benchmarks.compare import __main__ as broadcasts
 from benchmarks.compare import report
 from benchmarks.compare.run import (
     DELIVERY_TIMEOUT_S,
+    Case,
     Cluster,
     Process,
     Result,
@@ -36,6 +38,7 @@ from benchmarks.compare.run import (
     start,
     start_all,
     take_turns,
+    utilization,
 )
 
 SIZE = 100
@@ -120,8 +123,11 @@ async def wait_until_handled(count: int, cluster: Cluster) -> None:
                 return
 
 
-async def measure(cluster: Cluster, due: array.array, cpu_before_s: float) -> Result:
+async def measure(
+    cluster: Cluster, due: array.array, cpu_before_s: float, rate: float | None = None
+) -> Result:
     """Return the result of a turn that has ended. Each message's latency counts from `due`."""
+    busy_s = cluster.cpu_s() - cpu_before_s
     await asyncio.sleep(TAIL_S)
     spent_s = cluster.cpu_s() - cpu_before_s
     count = len(due)
@@ -129,14 +135,16 @@ async def measure(cluster: Cluster, due: array.array, cpu_before_s: float) -> Re
     calls = await count_calls(count, replicas)
     handled = [await cluster.times(each) for each in replicas]
     latencies = [max(at) - due_at for due_at, *at in zip(due, *handled, strict=True) if any(at)]
-    if not latencies:
-        raise SystemExit(f"error: none of the {count:,} messages was handled")
+    case = Case(SIZE, count, rate)
+    duration_s = case.duration_s(max(map(max, handled)) - due[0])
     return Result(
         1e6 * spent_s / count,
-        len(latencies) / (max(map(max, handled)) - due[0]),
+        len(latencies) / duration_s,
         *percentiles_us(latencies),
         lost=count - len(latencies),
         twice=calls - len(latencies),
+        utilization=utilization(busy_s, duration_s),
+        missed_rate=int(case.is_rate_missed(duration_s)),
     )
 
 
@@ -144,10 +152,11 @@ async def work_off(count: int, rate: float | None, cluster: Cluster) -> Result:
     publisher, *replicas = cluster.members
     for each in replicas:
         await each.call("expect", count=count)
+    await publisher.call("prepare", count=count, size=SIZE)
     cpu_before_s = cluster.cpu_s()
-    await publisher.call("publish", size=SIZE, count=count, rate=rate)
+    await publisher.call("publish", rate=rate)
     await wait_until_handled(count, cluster)
-    return await measure(cluster, await cluster.times(publisher), cpu_before_s)
+    return await measure(cluster, await cluster.times(publisher), cpu_before_s, rate)
 
 
 async def recover(count: int, replicas: int, system: System) -> Result:
@@ -159,7 +168,8 @@ async def recover(count: int, replicas: int, system: System) -> Result:
         publisher, *old = cluster.members
         await asyncio.gather(*(each.stop() for each in old))
         del cluster.members[1:]
-        await publisher.call("publish", size=SIZE, count=count, rate=None)
+        await publisher.call("prepare", count=count, size=SIZE)
+        await publisher.call("publish", rate=None)
         await publisher.call("settle", others=0)
         await asyncio.sleep(TAIL_S)
 
@@ -167,7 +177,8 @@ async def recover(count: int, replicas: int, system: System) -> Result:
         launched_at = time.monotonic()
         for name in list(roles)[1:]:
             options = cluster.options | {"name": name, "instance": "new", "expect": count}
-            cluster.members.append(await Process.start(system, "replica", options))
+            replica = await Process.start(system, "replica", options, cluster.supervisor)
+            cluster.members.append(replica)
         for each in cluster.members[1:]:
             await each.receive()
         await wait_until_handled(count, cluster)
@@ -224,4 +235,5 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
 
 
 if __name__ == "__main__":
-    asyncio.run(compare(parse_arguments()))
+    with clean_exit():
+        asyncio.run(compare(parse_arguments()))

@@ -5,26 +5,39 @@
     python -m benchmarks.large --json           print a JSON object on the last line
 
 Each node is a process on loopback with its own certificate, and signs its messages. One node sends
-the small messages, of 256 bytes. Latency is measured from `broadcast` to `async for` on all other
-nodes. The baseline is measured before and after the mixed phase, so that background load affects
-both alike.
+the small messages, of 256 bytes. Latency is measured from the time when a message was due to its
+arrival on each other node. The baseline is measured before and after the mixed phase, so that
+background load affects both alike.
 """
 
 import argparse
 import asyncio
 import json
-import multiprocessing
 import os
 import sys
-import tempfile
 import time
-from pathlib import Path
 
+import attrs
+
+from benchmarks.cleanup import clean_exit
+from benchmarks.compare.member import schedule
+from benchmarks.compare.run import SATURATED, Case, utilization
+from benchmarks.processes import spawn
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig
 from plumtree_quic.security.certs import DevCa
 
 SMALL_BYTES = 256
 STAMP_BYTES = 8
+
+
+@attrs.frozen
+class Phase:
+    """The latencies of one phase, and whether the machine kept up with it."""
+
+    small_s: list[float]
+    large_s: list[float]
+    missed_rate: bool
+    saturated_cores: bool
 
 
 def main():
@@ -37,8 +50,8 @@ def main():
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as directory:
-        results = measure(options, Path(directory))
+    with clean_exit() as directory:
+        results = measure(options, directory)
     for name, result in results.items():
         print(f"{name:9} " + "  ".join(f"{key} {value}" for key, value in result.items()))
     ratio = results["together"]["p99_ms"] / results["alone"]["p99_ms"]
@@ -51,40 +64,21 @@ def main():
 def measure(options, directory):
     """Start the nodes, run the phases, and return their results."""
     ca = DevCa.create(directory / "certs", trust_domain="bench")
-    context = multiprocessing.get_context("spawn")
-    pipes = []
-    processes = []
+    arguments = {}
     for number in range(options.nodes):
-        ca.issue(f"n{number}")
-        parent_end, child_end = context.Pipe()
-        paths = [
-            str(directory / "certs" / each)
-            for each in (f"n{number}.crt", f"n{number}.key", "ca.crt")
-        ]
-        process = context.Process(
-            target=work, args=(child_end, paths, int(options.mib * (1 << 20)))
-        )
-        process.start()
-        pipes.append(parent_end)
-        processes.append(process)
-    try:
+        issued = ca.issue(f"n{number}")
+        paths = (issued.cert_path, issued.key_path, ca.directory / "ca.crt")
+        arguments[f"node n{number}"] = (paths, int(options.mib * (1 << 20)))
+    with spawn(work, arguments) as pipes:
         addresses = [pipe.recv() for pipe in pipes]
         call_all(pipes, [("join", addresses[0], options.nodes - 1)] * options.nodes)
         phase(options, pipes, large=False, count=500)
-        latencies = {"alone": [], "together": []}
-        large_s = []
-        for _ in range(options.rounds):
-            latencies["alone"] += phase(options, pipes, large=False)[0]
-            small, large_latency = phase(options, pipes, large=True)
-            latencies["together"] += small
-            large_s += large_latency
-            latencies["alone"] += phase(options, pipes, large=False)[0]
+        phases = {"alone": [], "together": []}
+        for name in ("alone", "together", "alone") * options.rounds:
+            phases[name].append(phase(options, pipes, large=name == "together"))
         stats = call_all(pipes, [("stats",)] * options.nodes)
-    finally:
-        for pipe, process in zip(pipes, processes, strict=True):
-            pipe.send(("stop",))
-            process.join(10)
-    out = {name: summary(each) for name, each in latencies.items()}
+    out = {name: summary(each) for name, each in phases.items()}
+    large_s = [latency for each in phases["together"] for latency in each.large_s]
     out["large"] = {"mib": options.mib, "arrived_s": [round(each, 2) for each in sorted(large_s)]}
     out["counters"] = {
         name: sum(each[name] for each in stats)
@@ -102,6 +96,7 @@ def call_all(pipes, requests):
 def phase(options, pipes, *, large, count=None):
     count = count or options.messages
     sender = 0 if options.same else 1
+    started_at = time.monotonic()
     replies = call_all(
         pipes,
         [
@@ -109,16 +104,26 @@ def phase(options, pipes, *, large, count=None):
             for number in range(options.nodes)
         ],
     )
-    return [each for small, _ in replies for each in small], [t for _, t in replies if t]
+    duration_s = time.monotonic() - started_at
+    small_s, large_s, last_small_at, cpu_s = zip(*replies, strict=True)
+    case = Case(SMALL_BYTES, count, options.rate)
+    return Phase(
+        small_s=[latency for each in small_s for latency in each],
+        large_s=[each for each in large_s if each],
+        missed_rate=case.is_rate_missed(max(last_small_at) - started_at),
+        saturated_cores=utilization(sum(cpu_s), duration_s) >= SATURATED,
+    )
 
 
-def summary(latencies):
-    ordered = sorted(latencies)
+def summary(phases):
+    ordered = sorted(latency for each in phases for latency in each.small_s)
     return {
         "count": len(ordered),
         "p50_ms": round(1e3 * ordered[len(ordered) // 2], 2),
         "p99_ms": round(1e3 * ordered[len(ordered) * 99 // 100], 2),
         "max_ms": round(1e3 * ordered[-1], 2),
+        "missed_rate": any(each.missed_rate for each in phases),
+        "saturated_cores": any(each.saturated_cores for each in phases),
     }
 
 
@@ -139,8 +144,6 @@ async def serve(pipe, node, large):
         pipe.send(node.address)
         while True:
             op, *fields = await asyncio.to_thread(pipe.recv)
-            if op == "stop":
-                return
             if op == "join":
                 seed, others = fields
                 await node.join([seed])
@@ -155,47 +158,49 @@ async def serve(pipe, node, large):
 
 
 async def run_phase(node, messages, payload, count, rate, sends, large, sends_large):
-    """Return the latencies of other nodes' small messages, and that of the large message."""
-    tasks = []
-    if sends:
-        tasks.append(asyncio.create_task(send_small(node, count, rate)))
-    if sends_large:
-        tasks.append(asyncio.create_task(send_large(node, payload, count / rate / 10)))
+    """Return the small and large latencies, the last small message's arrival, and the CPU time."""
+    cpu_before_s = time.process_time()
+    async with asyncio.TaskGroup() as tasks:
+        if sends:
+            tasks.create_task(send_small(node, count, rate))
+        if sends_large:
+            tasks.create_task(send_large(node, payload, count / rate / 10))
+        received = await receive(node, messages, count, awaits_large=large)
+    return *received, time.process_time() - cpu_before_s
+
+
+async def receive(node, messages, count, *, awaits_large):
     small = []
     large_latency = 0.0
     left = count
-    awaits_large = large
     while left or awaits_large:
         message = await anext(messages)
         seconds = (time.monotonic_ns() - int.from_bytes(message.payload[:STAMP_BYTES])) / 1e9
         if len(message.payload) == SMALL_BYTES:
             left -= 1
+            last_small_at = time.monotonic()
             if message.origin != node.id:
                 small.append(seconds)
         else:
             awaits_large = False
             if message.origin != node.id:
                 large_latency = seconds
-    await asyncio.gather(*tasks)
-    return small, large_latency
+    return small, large_latency, last_small_at
 
 
-def stamp():
-    return time.monotonic_ns().to_bytes(STAMP_BYTES)
+def stamp(at):
+    return int(1e9 * at).to_bytes(STAMP_BYTES)
 
 
 async def send_small(node, count, rate):
-    started_at = time.monotonic()
-    for number in range(count):
-        pause = started_at + number / rate - time.monotonic()
-        if pause > 0:
-            await asyncio.sleep(pause)
-        await node.broadcast(stamp() + bytes(SMALL_BYTES - STAMP_BYTES))
+    bodies = [os.urandom(SMALL_BYTES - STAMP_BYTES) for _ in range(count)]
+    async for due_at in schedule(count, rate):
+        await node.broadcast(stamp(due_at) + bodies.pop())
 
 
 async def send_large(node, payload, after_s):
     await asyncio.sleep(after_s)
-    await node.broadcast(stamp() + payload[STAMP_BYTES:])
+    await node.broadcast(stamp(time.monotonic()) + payload[STAMP_BYTES:])
 
 
 if __name__ == "__main__":

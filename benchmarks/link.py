@@ -29,6 +29,7 @@ import attrs
 from aioquic.asyncio import connect, serve
 from aioquic.quic.configuration import QuicConfiguration
 
+from benchmarks.cleanup import clean_exit
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages.broadcast import Gossip, Repair
 from plumtree_quic.messages.direct import Direct, DirectKind
@@ -533,4 +534,5 @@ def show(row):
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    with clean_exit():
+        sys.exit(main())

@@ -12,11 +12,12 @@ import argparse
 import asyncio
 import gc
 import json
+import os
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 
+from benchmarks.cleanup import clean_exit
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig
 
 COUNTS = (10_000, 20_000)
@@ -60,26 +61,34 @@ async def measured(directory, seed, counts):
             while node.stats()["cache_messages"] < count:
                 await asyncio.sleep(0.05)
             print(resident_mb(), flush=True)
+        await asyncio.to_thread(sys.stdin.read)
 
 
 async def _run(directory, counts):
-    async with _node(directory, "a") as node:
+    # Imported here, so that it does not add to the memory of the measured process.
+    from benchmarks.processes import read_line, supervise
+
+    async with _node(directory, "a") as node, supervise() as supervisor:
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "benchmarks.memory", *map(str, counts)),
             *("--measured", str(directory), node.address),
+            stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
         )
-        readings = [float(await process.stdout.readline())]
+        supervisor.watch("the measured node", process)
+        readings = [float(await read_line(process))]
         await node.wait_for_peers(1)
         sent = 0
         for count in counts:
             while sent < count:
-                receipt = await node.broadcast(bytes(PAYLOAD_BYTES))
+                receipt = await node.broadcast(os.urandom(PAYLOAD_BYTES))
                 await asyncio.sleep(0)  # flush the bundle
                 sent += 1
                 if sent % MAX_UNCONFIRMED == 0:
                     await receipt.covered(timeout=60)
-            readings.append(float(await process.stdout.readline()))
+            readings.append(float(await read_line(process)))
+        supervisor.expect_exit(process)
+        process.stdin.close()
         await process.wait()
     return readings
 
@@ -96,10 +105,10 @@ def main():
         asyncio.run(measured(*options.measured, options.counts))
         return
     libraries = libraries_mb()
-    with tempfile.TemporaryDirectory() as directory:
+    with clean_exit() as directory:
         command = [sys.executable, "-m", "plumtree_quic", "certs", "a", "b", "--out", directory]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
-        idle, *full = asyncio.run(_run(Path(directory), options.counts))
+        idle, *full = asyncio.run(_run(directory, options.counts))
     growth = {count: mb - idle for count, mb in zip(options.counts, full, strict=True)}
     print(f"a process with the same libraries  {libraries:6.1f} MB")
     print(f"an idle node                       {idle:6.1f} MB, {idle - libraries:.1f} more")

@@ -11,6 +11,7 @@ import tempfile
 import time
 from pathlib import Path
 
+from benchmarks.cleanup import clean_exit
 from benchmarks.signatures import best_us
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig, wire
 from plumtree_quic.admin.metrics import render
@@ -52,7 +53,7 @@ def report(node):
         if tree.tree_duplicates + tree.tree_repairs_late > duplicates:
             raise AssertionError
         driver.measures.loop_lag.observe(0.001)
-        node._lifecycle.parts.delivery._record_latency(stored, bundle.count)
+        node._lifecycle.parts.delivery._record_latency(stored, bundle.count, time.monotonic())
 
     for label, work in (
         ("a delivered bundle", record_bundle),
@@ -64,4 +65,5 @@ def report(node):
 
 
 if __name__ == "__main__":
-    asyncio.run(main())
+    with clean_exit():
+        asyncio.run(main())

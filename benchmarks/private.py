@@ -14,6 +14,7 @@ from functools import partial
 
 import attrs
 
+from benchmarks.cleanup import clean_exit
 from benchmarks.compare import report
 from benchmarks.compare.__main__ import SYSTEMS
 from benchmarks.compare.run import Case, Cluster, Result, broadcast, start_broadcasting, take_turns
@@ -65,4 +66,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    with clean_exit():
+        main()

@@ -14,6 +14,8 @@ with one that awaits once. NATS also runs its server, whose CPU is included. Its
 queue group, so a caller also serves some of its own requests.
 
 All systems stay up and take short turns. CPU is per request, and figures are medians of the turns.
+The load is a closed loop: each reply triggers the next request, so latency is that at a fixed
+concurrency, not at a fixed rate.
 """
 
 import argparse
@@ -23,9 +25,18 @@ import time
 
 import attrs
 
+from benchmarks.cleanup import clean_exit
 from benchmarks.compare import report
 from benchmarks.compare.__main__ import SYSTEMS
-from benchmarks.compare.run import Cluster, Result, percentiles_us, start_all, take_turns
+from benchmarks.compare.member import NUMBER_BYTES
+from benchmarks.compare.run import (
+    Cluster,
+    Result,
+    percentiles_us,
+    start_all,
+    take_turns,
+    utilization,
+)
 
 HANDLERS = {"return": "handler returns at once", "await": "handler awaits once"}
 
@@ -51,15 +62,15 @@ class Load:
         askers = cluster.members[: self.askers]
         for each in members:
             await each.call("expect", count=self.count)
-        before = cluster.cpu_s()
-        started_at = time.monotonic()
         first = 0
         for number, each in enumerate(askers):
             count = share(self.count, self.askers, number)
-            at_once = share(self.at_once, self.askers, number)
-            fields = {"first": first, "count": count, "size": self.size, "at_once": at_once}
-            each.send("ask", handler=self.handler, **fields)
+            await each.call("prepare", count=count, size=self.size, first=first)
             first += count
+        before = cluster.cpu_s()
+        started_at = time.monotonic()
+        for number, each in enumerate(askers):
+            each.send("ask", handler=self.handler, at_once=share(self.at_once, self.askers, number))
         for each in askers:
             await each.receive()
         took_s = time.monotonic() - started_at
@@ -73,6 +84,7 @@ class Load:
             *percentiles_us(replied),
             lost=self.count - len(replied),
             twice=max(0, handled - self.count),
+            utilization=utilization(spent_s, took_s),
         )
 
 
@@ -120,6 +132,8 @@ def main() -> None:
     add("--askers", type=report.positive, help="processes that send requests (default: all)")
     add("--at-once", type=report.positive, help="requests in flight (default: 100)")
     options = parser.parse_args()
+    if options.size < NUMBER_BYTES:
+        parser.error(f"--size must be at least {NUMBER_BYTES}")
     cases = [CASES[name] for name in options.cases]
     if options.processes or options.askers or options.at_once:
         processes = options.processes or 7
@@ -137,4 +151,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    with clean_exit():
+        main()

@@ -14,6 +14,7 @@ import random
 import tempfile
 from pathlib import Path
 
+from benchmarks.cleanup import clean_exit
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig
 from plumtree_quic.admin.http import HttpServer
 from plumtree_quic.security.certs import DevCa
@@ -125,6 +126,7 @@ if __name__ == "__main__":
     parser.add_argument("path", type=Path, help="the PNG file to write")
     parser.add_argument("--seconds", type=float, default=60, help="how long the traffic runs first")
     options = parser.parse_args()
-    asyncio.run(main(options.path, options.seconds))
+    with clean_exit():
+        asyncio.run(main(options.path, options.seconds))
     # A palette cuts the file size by more than half.
     Image.open(options.path).convert("RGB").quantize(256).save(options.path, optimize=True)

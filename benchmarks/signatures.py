@@ -16,6 +16,7 @@ from pathlib import Path
 
 import attrs
 
+from benchmarks.cleanup import clean_exit
 from plumtree_quic.ids import member_key
 from plumtree_quic.security.cert_cache import CertificateCache, SignatureVerdict
 from plumtree_quic.security.certs import DevCa
@@ -161,4 +162,5 @@ def main():
 
 
 if __name__ == "__main__":
-    main()
+    with clean_exit():
+        main()

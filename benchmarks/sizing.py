@@ -20,13 +20,11 @@ The simulator reports only links and traffic, and its traffic excludes QUIC's he
 
 import argparse
 import asyncio
-import contextlib
 import contextvars
 import datetime
 import gc
 import itertools
 import json
-import multiprocessing
 import os
 import pickle
 import statistics
@@ -42,10 +40,12 @@ from typing import TYPE_CHECKING
 
 import attrs
 
+from benchmarks.cleanup import clean_exit
 from benchmarks.compare import report
-from benchmarks.compare.run import ROOT
-from benchmarks.counts import LATENCY_S, Clock
+from benchmarks.compare.run import ROOT, SATURATED, Case
+from benchmarks.counts import LATENCY_S, SETTLING_MESSAGES, Clock
 from benchmarks.formulas import estimate
+from benchmarks.processes import spawn
 
 if TYPE_CHECKING:
     from plumtree_quic import Node
@@ -54,8 +54,8 @@ NODES = (3, 10, 50)
 RATES = (0.0, 10.0, 100.0, 500.0, 1_000.0)
 # Defaults, which the environment overrides.
 SETTINGS = {"PLUMTREE_PRESET": "lan", "PLUMTREE_ENGINE": "aioquic"}
-# Each publisher's first messages build its tree.
-WARM_MESSAGES = 5
+# Each publisher's first message builds its tree, and the next ones settle it.
+WARM_MESSAGES = 1 + SETTLING_MESSAGES
 WARM_RATE = 200.0
 SETTLE_S = 10.0
 POLL_INTERVAL_S = 0.5
@@ -93,6 +93,10 @@ class Load:
     @property
     def label(self) -> str:
         return f"{self.nodes:,}{'' if self.checkout == ROOT else report.BASE}"
+
+    @property
+    def name(self) -> str:
+        return f"the row of {self.label} nodes at {self.rate:,.9g}/s"
 
     @property
     def count(self) -> int:
@@ -285,7 +289,12 @@ class Cluster:
         for turn in range(TURNS):
             asyncio.get_running_loop().call_later(turn * load.run_s / TURNS, end_turn)
         before = self._read()
-        await (self._publish(load.count, load.rate) if load.rate else asyncio.sleep(load.run_s))
+        if load.rate:
+            case = Case(load.size, load.count * load.publishers, load.rate)
+            if case.is_rate_missed(await self._publish(load.count, load.rate)):
+                print(f"warning: {load.name} missed its rate", file=sys.stderr)
+        else:
+            await asyncio.sleep(load.run_s)
         most = [
             max(new - old for old, new in zip(*pair, strict=True)) / load.run_s
             for pair in zip(before, self._read(), strict=True)
@@ -298,6 +307,8 @@ class Cluster:
         for node in self._nodes:
             await node.shutdown()
         cores, received, sent = most
+        if cores >= SATURATED:
+            print(f"warning: {load.name} saturated a node's core", file=sys.stderr)
         return Usage(cores, memory_bytes / 1e6, links, received / 1e3, sent / 1e3)
 
     def _make_node(self, number: int) -> "Node":
@@ -318,8 +329,11 @@ class Cluster:
         async for _ in messages:
             self._arrived += 1
 
-    async def _publish(self, count: int, rate: float) -> None:
-        """Send `count` messages from each publisher, and wait for their delivery."""
+    async def _publish(self, count: int, rate: float) -> float:
+        """Send `count` messages from each publisher, and wait for their delivery.
+
+        Returns the seconds that sending took.
+        """
         load = self._load
         clock = self._clock
         self._arrived = 0
@@ -334,6 +348,8 @@ class Cluster:
                 await self._nodes[number].broadcast(os.urandom(load.size))
 
         await asyncio.gather(*map(publish, range(load.publishers)))
+        await asyncio.sleep(started_at + count * load.publishers / rate - clock.now)
+        sending_s = clock.now - started_at
         expected = count * load.publishers * (load.nodes - 1)
         for _ in range(MAX_POLLS):
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -341,6 +357,7 @@ class Cluster:
                 break
         if self._arrived != expected:
             raise RuntimeError(f"{load}: {self._arrived} deliveries, not {expected}")
+        return sending_s
 
     def _read(self) -> tuple[list[float], list[int], list[int]]:
         """Return each node's CPU seconds, bytes received and bytes sent so far."""
@@ -405,7 +422,7 @@ def simulate(load: Load) -> Usage:
     return Usage(None, None, max(len(host.links) for host in hosts), *traffic)
 
 
-def _run_row(load: Load, is_simulated: bool, best_s: float, parent: Connection) -> None:
+def _run_row(parent: Connection, load: Load, is_simulated: bool, best_s: float) -> None:
     def end_turn() -> None:
         try:
             parent.send(None)
@@ -422,14 +439,9 @@ def _run_row(load: Load, is_simulated: bool, best_s: float, parent: Connection) 
 
 def run_rows(loads: list[Load], is_simulated: bool, best_s: float) -> dict[Load, Usage]:
     """Start a process for each row. Once all have warmed up, let them run one at a time."""
-    context = multiprocessing.get_context("spawn")
-    pipes = {}
-    for load in loads:
-        pipes[load], theirs = context.Pipe()
-        arguments = (load, is_simulated, best_s, theirs)
-        context.Process(target=_run_row, args=arguments, daemon=True).start()
-        theirs.close()
-    with contextlib.suppress(EOFError):
+    arguments = {load.name: (load, is_simulated, best_s) for load in loads}
+    with spawn(_run_row, arguments) as connections:
+        pipes = dict(zip(loads, connections, strict=True))
         found = {load: pipe.recv() for load, pipe in pipes.items()}
         while waiting := [load for load in loads if found[load] is None]:
             for load in waiting:
@@ -437,7 +449,6 @@ def run_rows(loads: list[Load], is_simulated: bool, best_s: float) -> dict[Load,
                 found[load] = pipes[load].recv()
             loads = loads[::-1]
         return found
-    raise SystemExit("error: a row failed; see its output above")
 
 
 def print_ratios(runs: dict[Load, list[Usage]], baseline: Path | None) -> None:
@@ -492,7 +503,7 @@ def main() -> None:
         "--warm-up",
         type=report.positive,
         default=WARM_MESSAGES,
-        help="messages per publisher before the run; 17 settle its tree (default: %(default)s)",
+        help="messages per publisher before the run, to settle its tree (default: %(default)s)",
     )
     add(
         "--messages",
@@ -541,4 +552,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    with clean_exit():
+        main()

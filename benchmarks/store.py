@@ -12,13 +12,14 @@ disk's flush latency.
 
 import argparse
 import json
+import os
 import queue
 import statistics
 import sys
-import tempfile
 import time
 from pathlib import Path
 
+from benchmarks.cleanup import clean_exit
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.store.sqlite import SqliteStore
 from plumtree_quic.wire import build_bundle, parse_bundle
@@ -69,9 +70,11 @@ class Loop:
 
 
 def bundles(first, count, payload_bytes):
-    payload = bytes(range(256)) * (payload_bytes // 256)
+    # Random payloads, because some file systems compress or deduplicate.
     return [
-        build_bundle(origin=KEY, epoch=1, first=first + n, messages=[("t", payload)])
+        build_bundle(
+            origin=KEY, epoch=1, first=first + n, messages=[("t", os.urandom(payload_bytes))]
+        )
         for n in range(count)
     ]
 
@@ -165,16 +168,16 @@ def main():
     options = parser.parse_args()
     sizes = {SMALL_BYTES: options.small, LARGE_BYTES: options.large}
     result = {"writes": [], "reads": []}
-    with tempfile.TemporaryDirectory(prefix="plumtree-store-", dir=options.directory) as name:
+    with clean_exit(options.directory) as directory:
         for synchronous in ("full", "normal"):
             for payload_bytes, count in sizes.items():
-                path = Path(name) / f"{synchronous}-{payload_bytes}.db"
+                path = directory / f"{synchronous}-{payload_bytes}.db"
                 result["writes"].append(
                     write(path, synchronous, count, payload_bytes, options.single)
                 )
         for payload_bytes in sizes:
-            result["reads"] += read(Path(name) / f"full-{payload_bytes}.db", payload_bytes)
-        path = Path(name) / f"full-{SMALL_BYTES}.db"
+            result["reads"] += read(directory / f"full-{payload_bytes}.db", payload_bytes)
+        path = directory / f"full-{SMALL_BYTES}.db"
         loop = Loop(path, "full")
         result["open"] = {
             "messages": loop.store.stats()["store_messages"],

@@ -13,6 +13,7 @@ import statistics
 import sys
 import time
 
+from benchmarks.cleanup import clean_exit
 from benchmarks.compare.report import positive
 from plumtree_quic import Message, Node
 from plumtree_quic.testing import cluster
@@ -55,11 +56,12 @@ async def measure(count: int, repeats: int) -> dict[tuple[str, int], float]:
         for (form, retries), counter in counters.items():
             function = counter.handle if form == "def" else counter.handle_async
             node.subscriber(f"{form} {retries}", function, own=True, retries=retries)
-        for _ in range(repeats):
+        for _ in range(1 + repeats):
             for (form, retries), counter in counters.items():
                 cost_us = await take_turn(node, f"{form} {retries}", counter, count)
                 turns[form, retries].append(cost_us)
-    return {case: statistics.median(costs) for case, costs in turns.items()}
+    # The first turn is a warm-up.
+    return {case: statistics.median(costs[1:]) for case, costs in turns.items()}
 
 
 def main() -> None:
@@ -80,4 +82,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    with clean_exit():
+        main()

@@ -11,14 +11,13 @@ span.
 """
 
 import asyncio
-import tempfile
 import time
-from pathlib import Path
 
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags
 
+from benchmarks.cleanup import clean_exit
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig, wire
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.security.certs import DevCa
@@ -39,7 +38,7 @@ SPANS = {
 def credentials(directory, name):
     ca = DevCa.open_or_create(directory, trust_domain="bench")
     issued = ca.issue(name)
-    return QuicConfig(issued.cert_path, issued.key_path, Path(directory) / "ca.crt")
+    return QuicConfig(issued.cert_path, issued.key_path, directory / "ca.crt")
 
 
 async def broadcast_us(node, span):
@@ -96,5 +95,5 @@ async def main(directory):
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as certs:
+    with clean_exit() as certs:
         asyncio.run(main(certs))

@@ -2,13 +2,14 @@
 
     python -m benchmarks.compare                       all systems, about ten minutes
     python -m benchmarks.compare --systems plumtree-turbo,zenoh --cases 100B,1KiB,100/s
+    python -m benchmarks.compare --readers 1           latency without competition for cores
     python -m benchmarks.compare --baseline ../old     also an older checkout
     python -m benchmarks.compare --json figures.json --plot figures.png
 
 One Python process publishes and seven subscribe, all on this machine, with encryption and mutual
 authentication on every connection. All systems stay up and take short turns. CPU is per delivery,
-latency is to the last subscriber, and figures are medians of the turns. Compare ratios: they depend
-far less on the machine than absolute numbers.
+latency is from the time when a message was due to its last subscriber, and figures are medians of
+the turns. Compare ratios: they depend far less on the machine than absolute numbers.
 
 Each system's Python client is installed into its own environment under build/compared. NATS and
 Redis also need their servers (Debian: apt install nats-server redis-server), whose CPU is included.
@@ -18,6 +19,7 @@ import argparse
 import asyncio
 from functools import partial
 
+from benchmarks.cleanup import clean_exit
 from benchmarks.compare import report
 from benchmarks.compare.run import Case, System, broadcast, start_broadcasting, take_turns
 
@@ -109,4 +111,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    with clean_exit():
+        main()

@@ -9,8 +9,11 @@ itself. Commands arrive on stdin and replies go to stdout, as one JSON object pe
 import array
 import asyncio
 import contextlib
+import ctypes
 import importlib
 import json
+import os
+import struct
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -21,6 +24,7 @@ from typing import Any
 NUMBER_BYTES = 4
 # Messages per call, for a system with the option "batch".
 BATCH_SIZE = 1_000
+TFD_TIMER_ABSTIME = 1
 
 
 class Arrivals:
@@ -45,28 +49,87 @@ class Arrivals:
             self._loop.call_soon_threadsafe(self.complete.set)
 
 
+class Timer:
+    """A precise timer for the load generator (Linux only).
+
+    asyncio rounds timeouts up to whole milliseconds, which would add to every latency and send
+    messages in bursts. A timerfd needs no busy loop, and leaves the system's own timers unchanged.
+    """
+
+    def __init__(self) -> None:
+        self._libc = ctypes.CDLL(None, use_errno=True)  # `os` has timerfd only since Python 3.13
+        self._fd = self._call("timerfd_create", time.CLOCK_MONOTONIC, os.O_CLOEXEC)
+        self._expired = asyncio.Event()
+        asyncio.get_running_loop().add_reader(self._fd, self._on_expired)
+
+    def _call(self, function: str, *arguments: object) -> int:
+        if (result := getattr(self._libc, function)(*arguments)) < 0:
+            raise OSError(ctypes.get_errno(), f"{function} failed")
+        return result
+
+    def _on_expired(self) -> None:
+        os.read(self._fd, 8)
+        self._expired.set()
+
+    async def sleep_until(self, due_at: float) -> None:
+        if due_at <= time.monotonic():
+            return
+        itimerspec = struct.pack("4l", 0, 0, *divmod(int(1e9 * due_at), 10**9))
+        self._call("timerfd_settime", self._fd, TFD_TIMER_ABSTIME, itimerspec, None)
+        self._expired.clear()
+        await self._expired.wait()
+
+    def close(self) -> None:
+        asyncio.get_running_loop().remove_reader(self._fd)
+        os.close(self._fd)
+
+
+async def schedule(count: int, rate: float) -> AsyncIterator[float]:
+    """Yield each message's due time once it has come, and end after `count` whole intervals.
+
+    A slow consumer does not shift the later due times.
+    """
+    with contextlib.closing(Timer()) as timer:
+        started_at = time.monotonic()
+        for number in range(count):
+            due_at = started_at + number / rate
+            await timer.sleep_until(due_at)
+            yield due_at
+        await timer.sleep_until(started_at + count / rate)
+
+
+def make_payloads(count: int, size: int, first: int = 0) -> list[bytes]:
+    """Return numbered payloads. Each has its own random bytes, so a bundle does not compress."""
+    return [
+        number.to_bytes(NUMBER_BYTES, "big") + os.urandom(size - NUMBER_BYTES)
+        for number in range(first, first + count)
+    ]
+
+
 async def publish(
-    send: Callable[[bytes], Awaitable[object]], count: int, size: int, rate: float | None
+    send: Callable[[bytes], Awaitable[object]], payloads: list[bytes], rate: float | None
 ) -> array.array:
-    """Publish at `rate` per second, or at full speed if None. Return the send times."""
-    padding = bytes(size - NUMBER_BYTES)
-    sent = array.array("d")
-    started_at = time.monotonic()
-    for number in range(count):
-        if rate is not None:
-            delay_s = started_at + number / rate - time.monotonic()
-            if delay_s > 0:
-                await asyncio.sleep(delay_s)
-        sent.append(time.monotonic())
-        await send(number.to_bytes(NUMBER_BYTES, "big") + padding)
-    return sent
+    """Publish at `rate` per second, or at full speed if None. Return the due times.
+
+    At full speed, a message is due when the previous call returns.
+    """
+    due = array.array("d")
+    if rate is None:
+        for payload in payloads:
+            due.append(time.monotonic())
+            await send(payload)
+    else:
+        remaining = iter(payloads)
+        async for due_at in schedule(len(payloads), rate):
+            due.append(due_at)
+            await send(next(remaining))
+    return due
 
 
 async def publish_pipelined(
     send: Callable[[bytes], Awaitable[object]],
     in_flight: int,
-    count: int,
-    size: int,
+    payloads: list[bytes],
     rate: float | None,
 ) -> array.array:
     """Like `publish`, but with up to `in_flight` calls waiting for their acknowledgment."""
@@ -81,46 +144,41 @@ async def publish_pipelined(
         tasks.create_task(send_and_release(payload))
 
     async with asyncio.TaskGroup() as tasks:
-        return await publish(start_sending, count, size, rate)
+        return await publish(start_sending, payloads, rate)
 
 
 async def publish_batches(
-    send_many: Callable[[list[bytes]], Awaitable[object]], count: int, size: int
+    send_many: Callable[[list[bytes]], Awaitable[object]], payloads: list[bytes]
 ) -> array.array:
     """Publish at full speed, BATCH_SIZE messages per call. Return the send times."""
-    padding = bytes(size - NUMBER_BYTES)
     sent = array.array("d")
-    for first in range(0, count, BATCH_SIZE):
-        numbers = range(first, min(first + BATCH_SIZE, count))
-        sent.extend([time.monotonic()] * len(numbers))
-        await send_many([number.to_bytes(NUMBER_BYTES, "big") + padding for number in numbers])
+    for first in range(0, len(payloads), BATCH_SIZE):
+        batch = payloads[first : first + BATCH_SIZE]
+        sent.extend([time.monotonic()] * len(batch))
+        await send_many(batch)
     return sent
 
 
 async def send_requests(
     request: Callable[[str, bytes], Awaitable[bytes]],
+    payloads: list[bytes],
     handler: str,
-    first: int,
-    count: int,
-    size: int,
     at_once: int,
 ) -> array.array:
-    """Send `count` requests numbered from `first`, with `at_once` in flight.
+    """Send one request per payload, with `at_once` in flight.
 
     Returns the latency of each request, or 0 if it did not get the correct reply.
     """
-    padding = bytes(size - NUMBER_BYTES)
-    latencies = array.array("d", bytes(8 * count))
-    numbers = iter(range(count))
+    latencies = array.array("d", bytes(8 * len(payloads)))
+    remaining = enumerate(payloads)
 
     async def request_loop() -> None:
-        for number in numbers:
-            payload = (first + number).to_bytes(NUMBER_BYTES, "big") + padding
+        for number, payload in remaining:
             started_at = time.monotonic()
             try:
                 is_correct = await request(handler, payload) == payload
             except Exception as error:
-                print(f"request {first + number}: {error!r}", file=sys.stderr)
+                print(f"request {number}: {error!r}", file=sys.stderr)
                 is_correct = False
             if is_correct:
                 latencies[number] = time.monotonic() - started_at
@@ -152,6 +210,7 @@ async def main(system: str, role: str, options: dict[str, Any]) -> None:
     member = importlib.import_module(f"systems.{system}").Member(role, options, on_message)
     reply(address=await member.start())
     times = arrivals.at
+    payloads: list[bytes] = []
     async for command in commands():
         match command.pop("do"):
             case "settle":
@@ -160,6 +219,9 @@ async def main(system: str, role: str, options: dict[str, Any]) -> None:
             case "topics":
                 member.alternate_between(command["topics"])
                 reply(topics=command["topics"])
+            case "prepare":
+                payloads = make_payloads(**command)
+                reply(prepared=True)
             case "expect":
                 arrivals = Arrivals(command["count"])
                 times = arrivals.at
@@ -169,16 +231,18 @@ async def main(system: str, role: str, options: dict[str, Any]) -> None:
                     await asyncio.wait_for(arrivals.complete.wait(), command["within_s"])
                 reply(lost=arrivals.left, twice=arrivals.twice)
             case "publish" if options.get("batch") and command["rate"] is None:
-                times = await publish_batches(member.send_many, command["count"], command["size"])
+                times = await publish_batches(member.send_many, payloads)
                 reply(published=len(times))
             case "publish" if "in_flight" in options:
-                times = await publish_pipelined(member.send, options["in_flight"], **command)
+                times = await publish_pipelined(
+                    member.send, options["in_flight"], payloads, **command
+                )
                 reply(published=len(times))
             case "publish":
-                times = await publish(member.send, **command)
+                times = await publish(member.send, payloads, **command)
                 reply(published=len(times))
             case "ask":
-                times = await send_requests(member.request, **command)
+                times = await send_requests(member.request, payloads, **command)
                 reply(asked=len(times))
             case "times":
                 Path(command["path"]).write_bytes(times.tobytes())

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import attrs
 
-from benchmarks.compare.run import Result, System, Turns, median
+from benchmarks.compare.run import SATURATED, Result, System, Turns, median
 
 # Appended to the name of a system that runs the checkout given by `--baseline`.
 BASE = "@base"
@@ -87,8 +87,21 @@ def short(value: float) -> str:
     return f"{value:,.0f}" if value >= 99.5 else f"{value:,.1f}" if value >= 1 else f"{value:.2f}"
 
 
+def caveats(results: list[Result]) -> list[str]:
+    """Say in how many of these turns the rate was missed, or the cores were saturated."""
+    lines = []
+    if missed := sum(each.missed_rate for each in results):
+        lines.append(f"missed the rate in {missed} of {len(results)} turns")
+    if saturated := sum(each.utilization >= SATURATED for each in results):
+        lines.append(
+            f"saturated the cores in {saturated} of {len(results)} turns:"
+            " latency includes waiting for a core"
+        )
+    return lines
+
+
 def summarize(turns: Turns, against: str, rivals: Rivals | None = None) -> dict[str, dict]:
-    """Return each system's medians, ratios and turns.
+    """Return each system's medians, ratios, caveats and turns.
 
     The ratios are to `against`, to the system's `rivals` and to its baseline.
     """
@@ -108,6 +121,7 @@ def summarize(turns: Turns, against: str, rivals: Rivals | None = None) -> dict[
                 for other in (against, *rivals.get(name, ()), name + BASE)
                 if other in turns and other != name
             },
+            "caveats": caveats(results),
             "turns": [attrs.asdict(each) for each in results],
         }
         for name, results in turns.items()
@@ -128,6 +142,7 @@ def table(title: str, summary: dict[str, dict]) -> str:
             lines.append(row(f"  / {label}", (format_ratio(*each) for each in ratios.values())))
         if found["lost"] or found["twice"]:
             lines.append(f"  {found['lost']} lost, {found['twice']} duplicated")
+        lines.extend(f"  {each}" for each in found["caveats"])
     return "\n".join(lines)
 
 

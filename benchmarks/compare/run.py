@@ -5,7 +5,6 @@ import asyncio
 import contextlib
 import json
 import os
-import shutil
 import statistics
 import subprocess
 import sys
@@ -19,6 +18,7 @@ import attrs
 
 from benchmarks.compare import keys
 from benchmarks.compare.servers import server
+from benchmarks.processes import Supervisor, read_line, supervise
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
@@ -27,6 +27,10 @@ DELIVERY_TIMEOUT_S = 60.0
 REPLY_TIMEOUT_S = 180.0
 # Lets the previous system finish its acknowledgments before the next turn starts.
 PAUSE_S = 0.03
+# A turn has missed its rate if it delivers less than this share of it.
+MIN_RATE_SHARE = 0.95
+# The utilization at which the cores count as saturated, as in `plumtree-quic cluster`.
+SATURATED = 0.8
 
 T = TypeVar("T")
 
@@ -58,12 +62,20 @@ class Case:
         speed = "full speed" if self.rate is None else f"{self.rate:,.0f} a second"
         return f"{self.size:,} B, {speed}"
 
+    def duration_s(self, elapsed_s: float) -> float:
+        """Return a turn's length, given the time from its start to its last delivery."""
+        return elapsed_s if self.rate is None else max(elapsed_s, self.count / self.rate)
+
+    def is_rate_missed(self, duration_s: float) -> bool:
+        return self.rate is not None and self.count / duration_s < MIN_RATE_SHARE * self.rate
+
 
 @attrs.frozen
 class Result:
     """One turn, over all processes including any server.
 
     CPU and rate are per delivery or request. A broadcast's latency is to its last subscriber.
+    `utilization` is the share of the available cores that the processes used.
     """
 
     cpu_us: float
@@ -72,53 +84,66 @@ class Result:
     p99_us: float
     lost: int
     twice: int
+    utilization: float = 0.0
+    missed_rate: int = 0
 
 
 Turns = dict[str, list[Result]]
 """Each system's results, in the order of the rounds."""
 
 
+def utilization(cpu_s: float, duration_s: float) -> float:
+    return min(1.0, cpu_s / duration_s / len(os.sched_getaffinity(0)))
+
+
 def percentiles_us(latencies_s: list[float]) -> tuple[float, float]:
     """Return the median and the 99th percentile."""
+    if not latencies_s:
+        raise SystemExit("error: every message of a turn was lost")
     ordered = sorted(latencies_s)
     return 1e6 * statistics.median(ordered), 1e6 * ordered[int(0.99 * len(ordered))]
 
 
 def median(results: list[Result]) -> Result:
-    """Return the median of each metric, and the sum of lost and duplicated messages."""
+    """Return the median of each metric, and the sum of losses, duplicates and missed rates."""
+    summed = ("lost", "twice", "missed_rate")
     rows = [attrs.asdict(each) for each in results]
     columns = {name: [row[name] for row in rows] for name in rows[0]}
     return Result(
         **{
-            name: sum(values) if name in ("lost", "twice") else statistics.median(values)
+            name: sum(values) if name in summed else statistics.median(values)
             for name, values in columns.items()
         }
     )
 
 
 class Process:
-    def __init__(self, process: asyncio.subprocess.Process) -> None:
+    def __init__(
+        self, name: str, process: asyncio.subprocess.Process, supervisor: Supervisor
+    ) -> None:
+        self._name = name
         self._process = process
+        self._supervisor = supervisor
+        supervisor.watch(name, process)
 
     @classmethod
-    async def start(cls, system: System, role: str, options: dict[str, object]) -> "Process":
+    async def start(
+        cls, system: System, role: str, options: dict[str, object], supervisor: Supervisor
+    ) -> "Process":
         command = (python_of(system), str(HERE / "member.py"), system.module, role)
         options = options | system.options | {"checkout": str(system.checkout)}
         path = {} if system.package else {"PYTHONPATH": str(system.checkout)}
         pipe = asyncio.subprocess.PIPE
-        return cls(
-            await asyncio.create_subprocess_exec(
-                *command, json.dumps(options), stdin=pipe, stdout=pipe, env=os.environ | path
-            )
+        process = await asyncio.create_subprocess_exec(
+            *command, json.dumps(options), stdin=pipe, stdout=pipe, env=os.environ | path
         )
+        return cls(f"{options['name']} ({system.title})", process, supervisor)
 
     async def receive(self) -> dict:
-        async with asyncio.timeout(REPLY_TIMEOUT_S):
-            line = await self._process.stdout.readline()
-        if not line:
-            status = await self._process.wait()
-            raise SystemExit(f"error: a process exited with status {status}; see its output above")
-        return json.loads(line)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(REPLY_TIMEOUT_S):
+                return json.loads(await read_line(self._process))
+        raise SystemExit(f"error: {self._name} did not reply within {REPLY_TIMEOUT_S:.0f} s")
 
     def send(self, command_name: str, **fields: object) -> None:
         self._process.stdin.write(json.dumps({"do": command_name, **fields}).encode() + b"\n")
@@ -128,6 +153,7 @@ class Process:
         return await self.receive()
 
     async def stop(self) -> None:
+        self._supervisor.expect_exit(self._process)
         self._process.stdin.close()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(10):
@@ -152,6 +178,7 @@ class Cluster:
     servers: list[int]
     directory: Path
     options: dict[str, object]
+    supervisor: Supervisor
 
     def cpu_s(self) -> float:
         """Return the user and system CPU time of all threads of these processes."""
@@ -172,15 +199,13 @@ def python_of(system: System) -> str:
         return sys.executable
     home = ENVIRONMENTS / system.package.replace(" ", "+")
     python = home / "bin/python"
-    if not python.exists():
+    marker = home / "installed"
+    if not marker.exists():
         print(f"installing {system.package}", file=sys.stderr)
         pip = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-        try:
-            subprocess.run([sys.executable, "-m", "venv", "--clear", home], check=True)
-            subprocess.run([*pip, *system.package.split()], check=True)
-        except BaseException:  # a partial environment would later look complete
-            shutil.rmtree(home, ignore_errors=True)
-            raise
+        subprocess.run([sys.executable, "-m", "venv", "--clear", home], check=True)
+        subprocess.run([*pip, *system.package.split()], check=True)
+        marker.touch()
     return str(python)
 
 
@@ -190,21 +215,26 @@ async def start(system: System, roles: dict[str, str]) -> AsyncIterator[Cluster]
     with tempfile.TemporaryDirectory() as scratch:
         directory = Path(scratch)
         make_keys(system, directory, list(roles))
-        async with server(system.module, directory) as (servers, server_options):
+        async with (
+            server(system.module, directory) as (servers, server_options),
+            supervise() as supervisor,
+        ):
+            for name, process in servers.items():
+                supervisor.watch(name, process)
             members: list[Process] = []
             options = server_options | {"certs": scratch}
-            try:
-                for name, role in roles.items():
-                    members.append(await Process.start(system, role, options | {"name": name}))
-                    if len(members) == 1:
-                        options |= await members[0].receive()
-                for each in members[1:]:
-                    await each.receive()
-                for each in members:
-                    await each.call("settle", others=len(members) - 1)
-                yield Cluster(members, servers, directory, options)
-            finally:
-                await asyncio.gather(*(each.stop() for each in members))
+            for name, role in roles.items():
+                member = await Process.start(system, role, options | {"name": name}, supervisor)
+                members.append(member)
+                if len(members) == 1:
+                    options |= await members[0].receive()
+            for each in members[1:]:
+                await each.receive()
+            for each in members:
+                await each.call("settle", others=len(members) - 1)
+            pids = [each.pid for each in servers.values()]
+            yield Cluster(members, pids, directory, options, supervisor)
+            await asyncio.gather(*(each.stop() for each in members))
 
 
 @contextlib.asynccontextmanager
@@ -273,20 +303,27 @@ async def broadcast(case: Case, cluster: Cluster) -> Result:
     publisher, *readers = cluster.members
     for each in readers:
         await each.call("expect", count=case.count)
+    await publisher.call("prepare", count=case.count, size=case.size)
     before = cluster.cpu_s()
-    await publisher.call("publish", **attrs.asdict(case))
+    await publisher.call("publish", rate=case.rate)
     for each in readers:
         each.send("arrived", within_s=DELIVERY_TIMEOUT_S)
     counted = [await each.receive() for each in readers]
     spent_s = cluster.cpu_s() - before
-    sent, *received = [await cluster.times(each) for each in cluster.members]
+    due, *received = [await cluster.times(each) for each in cluster.members]
     # Latency to the last subscriber is undefined for a message that one of them missed.
-    arrived = [(sent_at, *at) for sent_at, *at in zip(sent, *received, strict=True) if all(at)]
-    deliveries = case.count * len(readers)
+    latencies = [max(at) - due_at for due_at, *at in zip(due, *received, strict=True) if all(at)]
+    p50_us, p99_us = percentiles_us(latencies)
+    lost = sum(each["lost"] for each in counted)
+    deliveries = case.count * len(readers) - lost
+    duration_s = case.duration_s(max(map(max, received)) - due[0])
     return Result(
-        1e6 * spent_s / deliveries,
-        deliveries / (max(map(max, received)) - sent[0]),
-        *percentiles_us([max(at) - sent_at for sent_at, *at in arrived]),
-        lost=sum(each["lost"] for each in counted),
+        cpu_us=1e6 * spent_s / deliveries,
+        per_s=deliveries / duration_s,
+        p50_us=p50_us,
+        p99_us=p99_us,
+        lost=lost,
         twice=sum(each["twice"] for each in counted),
+        utilization=utilization(spent_s, duration_s),
+        missed_rate=int(case.is_rate_missed(duration_s)),
     )

@@ -5,6 +5,7 @@ import contextlib
 import os
 import shutil
 import socket
+from asyncio.subprocess import Process
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -36,13 +37,13 @@ EXECUTABLES = {"nats": "nats-server", "jetstream": "nats-server", "redis": "redi
 
 
 @contextlib.asynccontextmanager
-async def server(module: str, directory: Path) -> AsyncIterator[tuple[list[int], dict]]:
-    """Run the system's broker, if it has one. Yield its pids and the options for members.
+async def server(module: str, directory: Path) -> AsyncIterator[tuple[dict[str, Process], dict]]:
+    """Run the system's broker, if it has one. Yield it by name, and the options for members.
 
     `directory` holds the certificates, and receives the broker's configuration and log.
     """
     if module not in CONFIGS:
-        yield [], {}
+        yield {}, {}
         return
     name = EXECUTABLES[module]
     # Debian installs nats-server in /usr/sbin, which is not in an ordinary user's PATH.
@@ -64,7 +65,7 @@ async def server(module: str, directory: Path) -> AsyncIterator[tuple[list[int],
                 if process.returncode is not None:
                     raise SystemExit(f"error: {name} did not start:\n{log.read_text()}")
                 await asyncio.sleep(0.05)
-        yield [process.pid], {"server": f"127.0.0.1:{port}"}
+        yield {name: process}, {"server": f"127.0.0.1:{port}"}
     finally:
         if process.returncode is None:
             process.terminate()

@@ -54,18 +54,18 @@ async def test_baseline_process_imports_its_own_checkout(tmp_path):
 
 
 @pytest.mark.parametrize("error", [CalledProcessError(1, "pip"), KeyboardInterrupt()])
-def test_failed_install_leaves_no_partial_environment(tmp_path, monkeypatch, error):
+def test_failed_install_is_repeated_on_the_next_run(tmp_path, monkeypatch, error):
     def install(command, **_):
-        Path(command[-1], "bin").mkdir(parents=True)
+        Path(command[-1], "bin").mkdir(parents=True, exist_ok=True)
         Path(command[-1], "bin/python").touch()
         raise error
 
     monkeypatch.setattr(run, "ENVIRONMENTS", tmp_path)
     monkeypatch.setattr(run.subprocess, "run", install)
     system = next(each for each in SYSTEMS.values() if each.package)
-    with pytest.raises(type(error)):
-        run.python_of(system)
-    assert list(tmp_path.iterdir()) == []
+    for _ in range(2):
+        with pytest.raises(type(error)):
+            run.python_of(system)
 
 
 def test_numbers_keep_at_least_two_significant_digits():

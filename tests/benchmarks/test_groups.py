@@ -41,7 +41,9 @@ async def test_pipelined_publisher_fills_its_window_and_waits_for_every_acknowle
             await asyncio.sleep(0)
         acknowledged.append(payload)
 
-    await member.publish_pipelined(send, in_flight=3, count=10, size=8, rate=None)
+    await member.publish_pipelined(
+        send, in_flight=3, payloads=member.make_payloads(10, 8), rate=None
+    )
     assert max(in_flight) == 3
     assert len(set(acknowledged)) == 10
 
@@ -80,6 +82,16 @@ async def test_duplicate_does_not_end_a_turn_early(monkeypatch):
     await groups.wait_until_handled(2, cluster)
     result = await groups.measure(cluster, due, 0.0)
     assert (result.lost, result.twice) == (0, 1)
+
+
+@pytest.mark.parametrize(("last_at", "per_s", "missed"), [(2.1, 1, 0), (5, 0.5, 1)])
+async def test_paced_turn_reports_its_achieved_rate(last_at, per_s, missed, monkeypatch):
+    monkeypatch.setattr(groups, "TAIL_S", 0)
+    cluster = ScriptedCluster()
+    cluster.members[1].at = [1.1, 0]
+    cluster.members[2].at = [0, last_at]
+    result = await groups.measure(cluster, [1, 2], 0.0, rate=1)
+    assert (result.per_s, result.missed_rate) == (per_s, missed)
 
 
 @pytest.mark.slow
