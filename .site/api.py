@@ -1,6 +1,7 @@
 """Generates docs/api.md, the API reference, from the docstrings."""
 
 import importlib
+import inspect
 import re
 import textwrap
 from ast import PyCF_ALLOW_TOP_LEVEL_AWAIT
@@ -30,27 +31,43 @@ GROUPS = {
     "NoHandler HandlerBusy JoinError RemoteError TimedOut ReplyLost NotCovered StoreError "
     "InvalidPayload GiveUp MapNotReady MapFull",
 }
-# Names that are imported from submodules, each with the page that runs their examples.
+# Names that are imported from submodules, each with the page that runs their examples, if any.
 SUBMODULES = {
     "plumtree_quic.typed": ("typed TypedTopic TypedHandler encode decode", "workers.md"),
     "plumtree_quic.admin.server": ("AdminServer", "embedding.md"),
     "plumtree_quic.admin.exits": ("exit_status", "embedding.md"),
-    "plumtree_quic.admin.metrics": ("NodeMetrics", "monitoring.md"),
-    "plumtree_quic.testing": ("cluster Net fake_nodes run_in_virtual_time", "testing.md"),
+    "plumtree_quic.admin.metrics": ("NodeMetrics render", "monitoring.md"),
+    "plumtree_quic.testing": (
+        "cluster Net BlockingNet Fault fake_nodes run_in_virtual_time",
+        "testing.md",
+    ),
+    "plumtree_quic.security.certs": ("DevCa Issued", None),
+    "plumtree_quic.security.policy": ("Rule", None),
+    "plumtree_quic.config": ("Settings NodeSettings Setting Written", None),
+    "plumtree_quic.logs": ("JsonLines Limit", "monitoring.md"),
+    "plumtree_quic.observe.measures": ("Measures", None),
+    "plumtree_quic.store.contract": (
+        "KeyStore ChainStore LedgerStore StoredBundle Kept StoredStream StoredKey Page Recovered "
+        "ReaderState Committed StreamKey Decode check_reader READERS_MAX READER_NAME_BYTES_MAX "
+        "ACKED_RUNS_MAX",
+        None,
+    ),
+}
+MODULE_OF = dict.fromkeys(plumtree_quic.__all__, "plumtree_quic") | {
+    name: module for module, (names, _) in SUBMODULES.items() for name in names.split()
 }
 # The members to document for classes whose other members are internal.
 MEMBERS = {
     "Client": "close broadcast broadcast_many subscribe subscriber request request_any "
     "request_any_reply request_all shared_map members health",
-    "MemoryStore": "",
+    "Fault": "heal",
+    "BlockingNet": "partition lose delay crash node env converged",
     "Net": "partition lose delay crash node env converged",
-    "NodeMetrics": "",
-    "MessageStore": "durable retention_s failing",
-    "OrderedSubscription": "batches gaps late held dropped pending close",
-    "Policy": "from_toml warnings",
+    "OrderedSubscription": "batches gaps late held dropped overflowed pending close",
     "QuicConfig": "from_pem from_settings reload node_id trust_domain cluster",
-    "SqliteStore": "",
-    "Subscription": "batches dropped pending close",
+    "SharedMap": "items values ready entry put put_many setdefault delete watch",
+    "Subscription": "batches dropped overflowed pending close",
+    "RawValue": "value place subject read",
 }
 # Classes that applications construct, so their constructors are shown.
 CONSTRUCTED = [
@@ -62,9 +79,10 @@ CONSTRUCTED = [
     "QuicConfig",
     "SqliteStore",
     "MemoryStore",
+    "Limit",
 ]
 # Groups that start with a module docstring.
-INTRODUCTIONS = {"Errors": "errors"}
+INTRODUCTIONS = {"Errors": "errors", "Stores": "store.contract"}
 # Commands that run in the background during a group's examples.
 BACKGROUND = {
     "From other processes": """\
@@ -75,8 +93,14 @@ $ plumtree-quic node --listen 127.0.0.1:7946 --state-dir run/shop \\
 spiffe://dev/node/c listens on 127.0.0.1:7946
 ```"""
 }
-# Classes with the same methods as another class.
-SAME_METHODS = {"BlockingNode": "Node", "AsyncClient": "Client"}
+# Classes with the same methods as other classes.
+SAME_METHODS = {
+    "BlockingNode": ["Node"],
+    "AsyncClient": ["Client"],
+    "BlockingNet": ["Net"],
+    "MemoryStore": ["MessageStore", "KeyStore", "ChainStore", "LedgerStore"],
+    "SqliteStore": ["MessageStore", "KeyStore", "ChainStore", "LedgerStore"],
+}
 # Expansions of type aliases and type variables.
 TYPES = {
     "Payload": "bytes",
@@ -178,16 +202,11 @@ def render() -> str:
         if group in BACKGROUND:
             out += ["These need a node on the same host:", BACKGROUND[group]]
         for name in names.split():
-            defining_module = getattr(plumtree_quic, name).__module__.partition(".")[2]
-            out += _class(package[f"{defining_module}.{name}"])
+            out += _export(package, name)
     for module, (names, page) in SUBMODULES.items():
         out.append(f"## From `{module}`")
         for name in names.split():
-            defining_module = getattr(importlib.import_module(module), name).__module__.partition(
-                "."
-            )[2]
-            obj = package[f"{defining_module}.{name}"]
-            parts = _function(obj, f"### {name}") if obj.is_function else _class(obj)
+            parts = _export(package, name)
             out += [
                 re.sub("^```python", f"<!-- example: {page} runs one -->\n```python", each)
                 for each in parts
@@ -196,8 +215,31 @@ def render() -> str:
     return "\n\n".join(part.strip("\n") for part in out if part.strip()) + "\n"
 
 
-def _class(obj: griffe.Class) -> list[str]:
-    """Return the Markdown paragraphs for a class."""
+def _lookup(package: griffe.Module, name: str) -> griffe.Object:
+    """Return the definition of a public name."""
+    module = MODULE_OF[name]
+    value = getattr(importlib.import_module(module), name)
+    if inspect.isclass(value) or inspect.isfunction(value):
+        module = value.__module__
+        name = value.__name__
+    return package[f"{module}.{name}".partition(".")[2]]
+
+
+def _export(package: griffe.Module, name: str) -> list[str]:
+    """Return the Markdown paragraphs for a class, function, constant or alias."""
+    obj = _lookup(package, name)
+    heading = f"### {name}"
+    if obj.is_function:
+        return _function(obj, heading)
+    if obj.is_attribute:
+        return [heading, _code(f"{name} = {obj.value}"), *_docstring(obj, [])]
+    if obj.name != name and obj.name in MODULE_OF:
+        return [heading, f"An alias of {_links(f'`{obj.name}`')}."]
+    return _class(obj, name)
+
+
+def _class(obj: griffe.Class, name: str) -> list[str]:
+    """Return the Markdown paragraphs for a class whose public name is `name`."""
     shown = _members(obj)
     fields = [each for each in shown if each.is_attribute and "property" not in each.labels]
     methods = [each for each in shown if each not in fields]
@@ -206,29 +248,30 @@ def _class(obj: griffe.Class) -> list[str]:
         each.name for each in getattr(constructor, "parameters", ())
     ]
     bases = [str(base) for base in obj.bases if str(base) in (*plumtree_quic.__all__, "str")]
-    out = [f"### {obj.name}"]
+    out = [f"### {name}"]
     if obj.name in ERRORS:
         out.append(f"Subclass of {_links(f'`{bases[0]}`')}." if bases else "")
     elif constructor is not None:
         out.append(_code(_signature(constructor, obj.name)))
     elif fields and obj.name not in SAME_METHODS:
-        out.append(_code("\n    ".join([f"class {obj.name}:", *map(_field, fields)])))
+        out.append(_code("\n    ".join([f"class {name}:", *map(_field, fields)])))
     out += _docstring(obj, names)
-    if obj.name.endswith("Config") and fields:
+    if name == "NodeSettings":
+        out.append("[Configuration](configuration.md#node-settings) describes each field.")
+    elif name.endswith("Config") and fields:
         out.append("[Configuration](configuration.md#protocol-settings) describes each field.")
     else:
         described = [
             f"- `{each.name}`: {_flow(each.docstring.value)}" for each in fields if each.docstring
         ]
         out.append("\n".join(described))
-    original = SAME_METHODS.get(obj.name)
-    if original is not None:
-        theirs = vars(getattr(plumtree_quic, original))
+    for original in SAME_METHODS.get(name, ()):
+        theirs = [each.name for each in _members(_lookup(obj.package, original))]
         same = [f"`{each.name}`" for each in shown if each.name in theirs]
-        out.append(f"Same methods as {_links(f'`{original}`')}: {', '.join(same)}.")
+        out.append(f"Same members as {_links(f'`{original}`')}: {', '.join(same)}.")
         methods = [each for each in methods if each.name not in theirs]
     for method in methods:
-        out += _function(method, f"#### {obj.name}.{method.name}")
+        out += _function(method, f"#### {name}.{method.name}")
     return out
 
 
@@ -251,7 +294,8 @@ def _members(obj: griffe.Class) -> list[griffe.Object]:
 
 
 def _field(obj: griffe.Attribute) -> str:
-    value = "" if obj.value is None or "(" in str(obj.value) else f" = {obj.value}"
+    has_default = obj.value is not None and "(" not in str(obj.value) and str(obj.value) != obj.name
+    value = f" = {obj.value}" if has_default else ""
     return obj.name + (f": {_type(obj.annotation)}" if obj.annotation else "") + value
 
 
@@ -316,7 +360,7 @@ def _docstring(obj: griffe.Object, names: list[str]) -> list[str]:
     out: list[str] = []
     for section in obj.docstring.parsed if obj.docstring else ():
         if section.kind is griffe.DocstringSectionKind.text:
-            out += _prose(section.value, names)
+            out += _prose(_with_constants(obj, section.value), names)
         elif section.kind is griffe.DocstringSectionKind.admonition:
             out += _prose(f"{section.title}:\n\n{section.value.contents}", names)
         else:
@@ -327,6 +371,17 @@ def _docstring(obj: griffe.Object, names: list[str]) -> list[str]:
             ]
             out += [SECTION_TITLES.get(section.kind, ""), "\n".join(items)]
     return out
+
+
+def _with_constants(obj: griffe.Object, text: str) -> str:
+    """Replace the names of numeric constants in a docstring with their values."""
+    constants = vars(importlib.import_module(obj.module.path))
+
+    def replace(found: re.Match[str]) -> str:
+        value = constants.get(found[0])
+        return f"{value:,.15g}" if isinstance(value, int | float) else found[0]
+
+    return re.sub(r"\b[A-Z]+(?:_[A-Z]+)+\b", replace, text)
 
 
 def _item(names: str, description: str) -> str:
@@ -373,9 +428,10 @@ def _links(text: str) -> str:
 
     def link(found: re.Match[str]) -> str:
         name, _, member = found[1].partition(".")
-        if name not in plumtree_quic.__all__:
+        if name not in MODULE_OF:
             return found[0]
-        obj = getattr(getattr(plumtree_quic, name), member, None) if member else ...
+        owner = getattr(importlib.import_module(MODULE_OF[name]), name)
+        obj = getattr(owner, member, None) if member else ...
         if not (obj is ... or callable(obj) or isinstance(obj, property)):
             return found[0]
         return f"[{found[0]}](#{(name + member).lower()})"
