@@ -2,6 +2,7 @@
 
 import inspect
 import re
+import tomllib
 from functools import cache
 from importlib.util import find_spec
 from typing import get_args
@@ -28,6 +29,7 @@ OPERATOR_PAGES = (
     "sizing.md",
     "troubleshooting.md",
     "embedding.md",
+    "securing.md",
 )
 CODE = re.compile(r"`([^`\n]+)`")
 
@@ -106,6 +108,12 @@ async def test_fields_counters_and_arguments_on_operator_pages_exist(pki):
         # Names in the page's code blocks are checked when the blocks run.
         own = set(re.findall(r"\w+", " ".join(block.text for block in blocks(page))))
         assert named - known - own == set(), name
+
+
+def test_quick_start_lists_every_extra():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    listed = re.findall(r"^\| `(\w+)` \|", prose(ROOT / "docs" / "quickstart.md"), re.MULTILINE)
+    assert set(listed) == set(project["optional-dependencies"])
 
 
 def test_hierarchy_on_the_api_page_explains_every_exception():
