@@ -1,5 +1,6 @@
 """Sphinx configuration that builds the manual as a website. Run `scripts/site`."""
 
+import re
 import shutil
 import tomllib
 from pathlib import Path
@@ -27,24 +28,14 @@ html_copy_source = False
 html_show_sphinx = False
 templates_path = ["."]
 
-PARTS = {
-    "Getting started": "docs/quickstart docs/concepts docs/service docs/comparison docs/migrating",
-    "Developers": "docs/embedding docs/workers docs/maps docs/delivery docs/clients "
-    "docs/testing docs/examples docs/api",
-    "Operators": "docs/deployment deploy/README docs/configuration docs/monitoring docs/metrics "
-    "docs/tracing docs/troubleshooting docs/sizing docs/upgrading CHANGELOG",
-    "Security reviewers": "docs/security docs/certificates docs/authorization docs/evidence "
-    "docs/security-policy",
-    "Contributors": "docs/architecture docs/wire docs/simulation",
-}
-
 
 def add_contents(app, docname, source):  # noqa: ARG001
-    """Append the sidebar's table of contents to the first page."""
+    """Build the sidebar from the README's table of pages."""
     if docname != root_doc:
         return
-    for part, pages in PARTS.items():
-        names = pages.replace(" ", "\n")
+    table = source[0].partition("\n## Documentation\n")[2]
+    for part, links in re.findall(r"^\| (.+?) \| (\[.*) \|$", table, re.MULTILINE):
+        names = "\n".join(re.findall(r"\]\((.+?)\.md\)", links))
         source[0] += f"\n\n```{{toctree}}\n:hidden:\n:caption: {part}\n\n{names}\n```\n"
 
 

@@ -8,11 +8,12 @@ import sys
 import pytest
 
 import plumtree_quic
-from plumtree_quic import testing
-from tests.compat.surface import MODULES
+from tests.compat.surface import MODULES, describe_value
 from tests.rigs.pages import ROOT, blocks
 
 SITE = ROOT / ".site"
+# Only the node uses these members of a subscription.
+INTERNAL = {"awaits_key", "deferred", "is_due", "must_pause", "restore_gap"}
 
 
 def load(name):
@@ -28,12 +29,21 @@ def test_generated_page_is_up_to_date(name):
     assert generator.PAGE.read_text() == generator.render(), "run scripts/site"
 
 
-def test_every_public_name_has_a_heading_and_an_example():
+@pytest.mark.parametrize("module_name", MODULES)
+def test_api_page_covers_every_public_name_and_its_members(module_name):
+    text = (ROOT / "docs" / "api.md").read_text()
+    sections = dict(re.findall(r"^### (\w+)\n(.*?)(?=^###? |\Z)", text, re.MULTILINE | re.DOTALL))
+    module = importlib.import_module(module_name)
+    for name in MODULES[module_name] or module.__all__:
+        alias = re.match(r"\nAn alias of \[`(\w+)", sections[name])
+        documented = set(re.findall(r"\w+", sections[alias[1] if alias else name]))
+        surface = "\n".join(describe_value(name, getattr(module, name)))
+        members = set(re.findall(r"^\w+\.([A-Za-z]\w*)", surface, re.MULTILINE))
+        assert members - documented - INTERNAL == set(), name
+
+
+def test_every_top_level_name_has_an_example():
     page = ROOT / "docs" / "api.md"
-    headings = re.findall(r"^### (\w+)$", page.read_text(), re.MULTILINE)
-    assert set(plumtree_quic.__all__) | set(testing.__all__) - {"BlockingNet", "Fault"} <= set(
-        headings
-    )
     code = "\n".join(block.text for block in blocks(page))
     names = plumtree_quic.__all__
     assert [name for name in names if not re.search(rf"\b{name}\b", code)] == []
@@ -54,4 +64,5 @@ def test_site_builds_with_every_page_and_no_broken_links(tmp_path):
     command = [sys.executable, "-m", "sphinx", "-q", "-W", "--keep-going", "-c", SITE, ROOT]
     result = subprocess.run([*command, tmp_path], capture_output=True, text=True, check=False)
     assert result.stderr == ""
-    assert (tmp_path / "index.html").exists()
+    captions = re.findall(r'class="caption-text">(.*?)<', (tmp_path / "index.html").read_text())
+    assert captions == ["Tutorials", "How-to guides", "Reference", "Explanation"]
