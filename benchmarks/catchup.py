@@ -11,7 +11,7 @@ One node is killed with SIGKILL. The others exchange `--messages` of `--size` by
 (or one large message), then `--rate` messages per second for `--seconds`. The node then restarts on
 the same store, and the paced traffic continues until it has caught up.
 
-Latency is measured at the other nodes, from `broadcast` to `async for`. Five processes receiving
+Latency is measured at the other nodes, from when a message was due. Five processes receiving
 200 messages per second nearly saturate two cores, so even an idle extra node raises the p99. For
 comparison, latency is also measured before the kill and after the catch-up.
 """
@@ -25,7 +25,10 @@ from collections import Counter
 from rich.console import Console
 from rich.table import Table
 
-from plumtree_quic.cli.bench.cluster import local_cluster, percentile_ms
+from plumtree_quic.cli.bench.cleanup import supervise
+from plumtree_quic.cli.bench.latency import percentile_ms
+from plumtree_quic.cli.bench.processes import local_cluster
+from plumtree_quic.cli.bench.workload import PREPARATION_S
 
 TIMEOUT_S = 180.0
 PERCENTILES = (0.5, 0.99)
@@ -41,17 +44,16 @@ class Bench:
 
     def settings(self, name):
         large_bytes = self.options.large << 20
-        storage = {
-            "enabled": True,
-            "max_messages": 4 * self.options.messages,
-            "max_bytes": max(256 << 20, 2 * large_bytes),
+        settings = {
+            "max_message_size": max(65_536, large_bytes),
+            "storage.enabled": True,
+            "storage.max_messages": 4 * self.options.messages,
+            "storage.max_bytes": max(256 << 20, 2 * large_bytes),
         }
         # Only the node that is killed needs a disk store. The others use memory, so that one
         # publisher can send this many messages within seconds.
         goes_offline = name == f"n{self.options.nodes - 1}"
-        state_dir = str(self.cluster.directory / f"state-{name}") if goes_offline else None
-        config = {"max_message_size": max(65_536, large_bytes)}
-        return {"storage": storage, "state_dir": state_dir, "config": config}
+        return {"settings": settings, "on_disk": goes_offline}
 
     async def start(self):
         names = [f"n{number}" for number in range(self.options.nodes)]
@@ -64,7 +66,9 @@ class Bench:
     async def expect(self, worker, count, base, publisher=None):
         worker.clear_events("done", "report", "expecting", "published")
         origin = (publisher or self.publisher).node_id
-        worker.send("expect", expected={origin: count}, base={origin: base}, warm={origin: 0})
+        worker.send("expect", base={origin: base})
+        sent = {origin: {"count": count, "last_seq": base + count}}
+        worker.send("receive", sent=sent, stall_s=TIMEOUT_S)
         await worker.wait("expecting")
 
     async def publish(self, count, rate):
@@ -73,7 +77,8 @@ class Bench:
         for worker in workers:
             await self.expect(worker, count, self.seq)
         started_at = time.monotonic()
-        self.publisher.send("publish", count=count, size=self.options.size, rate=rate)
+        workload = {"messages": count, "size": self.options.size, "rate": rate}
+        self.publisher.send("publish", workload=workload, start_at=started_at + PREPARATION_S)
         for worker in workers:
             await worker.wait("done", timeout_s=TIMEOUT_S)
         took_s = time.monotonic() - started_at
@@ -110,7 +115,7 @@ class Bench:
         for worker in workers:
             await self.expect(worker, 1, 0, publisher)
         started_at = time.monotonic()
-        publisher.send("publish", count=1, size=self.options.large << 20)
+        publisher.send("publish", workload={"messages": 1, "size": self.options.large << 20})
         for worker in workers:
             await worker.wait("done", timeout_s=TIMEOUT_S)
         return time.monotonic() - started_at
@@ -176,7 +181,7 @@ def named(percentiles):
 
 async def measure(options):
     async with local_cluster() as cluster:
-        return await Bench(cluster, options).run()
+        return await supervise(Bench(cluster, options).run(), cluster.watch())
 
 
 def main():

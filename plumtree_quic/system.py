@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 _IS_LINUX = sys.platform == "linux"
 _IS_MACOS = sys.platform == "darwin"
+_CGROUP_ROOT = Path("/sys/fs/cgroup")
 
 # --- Unix sockets ---------------------------------------------------------------------------------
 
@@ -281,6 +282,20 @@ def sync_directory(directory: Path) -> None:
         os.close(descriptor)
 
 
+def is_in_ram(path: str) -> bool:
+    """Return whether `path` is known to be on tmpfs or ramfs."""
+    try:
+        device = os.stat(path).st_dev
+        mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
+    except OSError:
+        return False
+    return any(
+        line.split()[2] == f"{os.major(device)}:{os.minor(device)}"
+        for line in mounts
+        if line.partition(" - ")[2].startswith(("tmpfs ", "ramfs "))
+    )
+
+
 def is_clock_synchronized() -> bool | None:
     """Return whether the kernel reports the clock as synchronized (NTP), or None if unknown."""
     import ctypes
@@ -297,6 +312,24 @@ def is_clock_synchronized() -> bool | None:
 def peak_rss_mb() -> float:
     """Return this process's peak resident set size in MiB."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / (2**20 if _IS_MACOS else 2**10)
+
+
+def available_cores() -> float:
+    """Return how many cores this process can use, given its CPU affinity and cgroup quotas."""
+    if not _IS_LINUX:
+        return os.cpu_count() or 1
+    limits: list[float] = [len(os.sched_getaffinity(0))]
+    # Each entry has the files that hold a quota and its period: cgroup v1 in a container, then v2.
+    candidates = [[_CGROUP_ROOT / f"cpu/cpu.cfs_{name}_us" for name in ("quota", "period")]]
+    with contextlib.suppress(OSError):
+        group = Path(Path("/proc/self/cgroup").read_text().partition("0::/")[2].strip())
+        candidates += [[_CGROUP_ROOT / each / "cpu.max"] for each in (group, *group.parents)]
+    for files in candidates:
+        with contextlib.suppress(OSError, ValueError):  # without a quota, v2 has "max" and v1 -1
+            quota, period = map(int, " ".join(file.read_text() for file in files).split())
+            if quota > 0:
+                limits.append(quota / period)
+    return min(limits)
 
 
 def memory_map() -> str:

@@ -1,6 +1,6 @@
 """Options and parameter types shared by the commands."""
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, TypeVar
 
 import attrs
@@ -29,6 +29,13 @@ _FLAGS_BY_SETTING = {
 }
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+set_option = click.option(
+    "--set",
+    "fields",
+    metavar="FIELD=VALUE",
+    multiple=True,
+    help="Override a protocol setting, e.g. linger=2ms. May be repeated.",
+)
 
 
 class NodeSettingOption(click.Option):
@@ -105,18 +112,12 @@ def settings_options(command: _Command, without: Collection[str] = ()) -> _Comma
             type=click.Choice(PRESETS),
             help="Protocol settings tuned for a type of network. If omitted, 'default' is used.",
         ),
-        click.option(
-            "--set",
-            "fields",
-            metavar="FIELD=VALUE",
-            multiple=True,
-            help="Override a protocol setting, e.g. linger=2ms. May be repeated.",
-        ),
+        set_option,
     ]
     return with_options(command, options)
 
 
-def read_settings(flags: dict[str, Any]) -> Settings:
+def read_settings(flags: dict[str, Any], environ: Mapping[str, str] | None = None) -> Settings:
     """Merge settings from the flags, the environment and the configuration file.
 
     Raises:
@@ -129,7 +130,7 @@ def read_settings(flags: dict[str, Any]) -> Settings:
         if flags.get(name) not in (None, ())
     }
     for name in ("config", "preset"):
-        if flags[name] is not None:
+        if flags.get(name) is not None:
             arguments[name] = RawValue(flags[name], f"--{name}")
     for assignment in flags["fields"]:
         name, separator, value = assignment.partition("=")
@@ -149,4 +150,4 @@ def read_settings(flags: dict[str, Any]) -> Settings:
             )
         source = f"--set {quote(assignment)}"
         arguments[field_path] = RawValue(value, source, f"{source}: {field_path}")
-    return Settings.read(arguments=arguments)
+    return Settings.read(environ, arguments)

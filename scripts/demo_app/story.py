@@ -32,7 +32,7 @@ from plumtree_quic import (
     PlumtreeError,
     QuicConfig,
 )
-from plumtree_quic.cli.bench.cluster import format_share
+from plumtree_quic.cli.bench.summary import format_share
 from plumtree_quic.security.certs import DevCa
 
 from .cluster import (

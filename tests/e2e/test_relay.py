@@ -8,11 +8,12 @@ import contextlib
 
 import pytest
 
-from plumtree_quic.cli.bench.cluster import Workload, local_cluster, measure
+from plumtree_quic.cli.bench.local import measure
+from plumtree_quic.cli.bench.processes import local_cluster
+from plumtree_quic.cli.bench.workload import Workload
 from tests.rigs.relay import Faults, Relay, RelayProcess, free_port
 from tests.rigs.waiting import SPARE_HOST, WAIT_S
 
-NO_PROGRESS = lambda delivered, expected: None  # noqa: E731
 NODES = 4
 
 
@@ -39,7 +40,7 @@ async def test_everything_is_delivered_with_10_percent_loss_and_50_ms_delay():
     faults = Faults(loss=0.10, delay_s=0.05)
     async with relayed(seed=11, faults=faults) as (cluster, relay):
         workload = Workload(messages=300, size=512, publishers=2, rate=60.0)
-        result = await measure(cluster, workload, NO_PROGRESS)
+        result = await measure(cluster, workload)
         assert result["expected"] == 300 * (NODES - 1)
         assert result["delivered"] == result["expected"]
         assert result["duplicates"] == 0
@@ -53,7 +54,7 @@ async def test_duplicated_replayed_and_reordered_packets_cause_no_duplicates():
     faults = Faults(delay_s=0.002, jitter_s=0.02, duplicate=0.3, replay=0.3)
     async with relayed(seed=12, faults=faults) as (cluster, relay):
         workload = Workload(messages=600, size=256, publishers=2, rate=300.0)
-        result = await measure(cluster, workload, NO_PROGRESS)
+        result = await measure(cluster, workload)
         assert result["delivered"] == result["expected"]
         assert result["duplicates"] == 0
         assert relay.counts["duplicated"] > 0
@@ -63,9 +64,8 @@ async def test_duplicated_replayed_and_reordered_packets_cause_no_duplicates():
 @pytest.mark.slow
 async def test_messages_are_delivered_across_a_one_way_partition():
     async with relayed(seed=13) as (cluster, relay):
-        publisher = cluster.workers[0]
         measuring = asyncio.create_task(
-            measure(cluster, Workload(messages=400, size=256, rate=50.0), NO_PROGRESS)
+            measure(cluster, Workload(messages=400, size=256, rate=50.0))
         )
         await asyncio.sleep(1.0)
         relay.cut("n0", "n1")
@@ -77,7 +77,7 @@ async def test_messages_are_delivered_across_a_one_way_partition():
         assert relay.counts["cut"] > 0
         await cluster.converge(NODES)
         second_workload = Workload(messages=100, size=256, rate=100.0)
-        result = await measure(cluster, second_workload, NO_PROGRESS, {publisher.node_id: 400})
+        result = await measure(cluster, second_workload)
         assert result["delivered"] == result["expected"]
 
 

@@ -5,14 +5,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from plumtree_quic.cli.bench.cluster import Workload, local_cluster, measure
+from plumtree_quic.cli.bench.local import measure
+from plumtree_quic.cli.bench.processes import local_cluster
+from plumtree_quic.cli.bench.workload import Workload
 from plumtree_quic.security.certs import DevCa
 from tests.rigs.waiting import WAIT_S, until
 
 NODES = 4
 RATE = 200.0
 SECONDS = 12
-NO_PROGRESS = lambda delivered, expected: None  # noqa: E731
 
 
 def replace_file(path, content):
@@ -76,7 +77,7 @@ async def test_rotating_all_certificates_and_the_ca_loses_no_message():
         (old / "ca.crt").write_bytes((cluster.directory / "ca.crt").read_bytes())
         await cluster.start(NODES)
         rotating = asyncio.ensure_future(rotate(cluster, new))
-        result = await measure(cluster, workload, NO_PROGRESS)
+        result = await measure(cluster, workload)
         await rotating
         assert (result["lost"], result["duplicates"]) == (0, 0)
         assert not [

@@ -8,13 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from plumtree_quic.cli.bench.cluster import Workload, local_cluster, measure
+from plumtree_quic.cli.bench.local import measure
+from plumtree_quic.cli.bench.processes import local_cluster
+from plumtree_quic.cli.bench.workload import Workload
 from tests.rigs.evil_quic import Initials, crypto_frame, header_of
 
 HALF_OPEN = 3_000
 GARBAGE_BYTES = 200_000_000
 MEMORY_MIB = 32
-NO_PROGRESS = lambda delivered, expected: None  # noqa: E731
 
 
 def resident_mib(worker):
@@ -86,8 +87,7 @@ async def test_handshake_and_garbage_flood_loses_nothing_and_bounds_memory():
     async with local_cluster() as cluster:
         await cluster.start(4)
         target = cluster.workers[0]
-        await measure(cluster, Workload(messages=2_000, size=1_024, publishers=4), NO_PROGRESS)
-        bases = {worker.node_id: 500 for worker in cluster.workers}
+        await measure(cluster, Workload(messages=2_000, size=1_024, publishers=4))
         before = resident_mib(target)
 
         async def flood():
@@ -97,7 +97,7 @@ async def test_handshake_and_garbage_flood_loses_nothing_and_bounds_memory():
 
         flooding = asyncio.ensure_future(flood())
         workload = Workload(messages=2_000, size=1_024, publishers=4, rate=200.0)
-        result = await measure(cluster, workload, NO_PROGRESS, bases)
+        result = await measure(cluster, workload)
         started, sent, after = await flooding
         assert started >= 0.9 * HALF_OPEN
         assert sent >= GARBAGE_BYTES

@@ -14,7 +14,7 @@ import time
 from collections import Counter, defaultdict
 from pathlib import Path
 
-from plumtree_quic.cli.bench.cluster import WorkerProcess, local_cluster
+from plumtree_quic.cli.bench.processes import WorkerProcess, local_cluster
 from plumtree_quic.errors import PlumtreeError
 from tests.rigs.relay import RelayProcess, free_port
 from tests.rigs.waiting import SPARE_HOST

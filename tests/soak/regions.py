@@ -14,7 +14,7 @@ import time
 
 import attrs
 
-from plumtree_quic.cli.bench.cluster import local_cluster
+from plumtree_quic.cli.bench.processes import local_cluster
 from tests.soak import cli
 from tests.soak.border import Border, BorderError, cut, limit, lose
 from tests.soak.cli import option

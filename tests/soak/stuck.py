@@ -24,7 +24,8 @@ import attrs
 from rich.console import Console
 from rich.table import Table
 
-from plumtree_quic.cli.bench.cluster import local_cluster, percentile_ms
+from plumtree_quic.cli.bench.latency import percentile_ms
+from plumtree_quic.cli.bench.processes import local_cluster
 
 WHEN_FULL_POLICIES = ("wait", "disconnect", "drop_oldest", "drop_newest")
 # The fraction at the start and at the end of the run in which no process is paused.
@@ -100,10 +101,10 @@ def rss_mb(pid):
 
 async def run(plan):
     record = Record(plan)
-    storage = {"enabled": True, "max_bytes": plan.store_mb << 20}
+    settings = {"storage.enabled": True, "storage.max_bytes": plan.store_mb << 20}
     async with local_cluster() as cluster:
         names = ("publisher", "reader", "other", "stuck", "stopped")
-        workers = [await cluster.spawn(name, storage=storage) for name in names]
+        workers = [await cluster.spawn(name, settings=settings) for name in names]
         for worker in workers:
             worker.send("join", seeds=[each.address for each in workers[:3]])
         await cluster.converge(len(workers))
@@ -115,12 +116,15 @@ async def run(plan):
         checked = workers[:-1]
         origin = publisher.node_id
         for worker in checked:
-            worker.send("expect", expected={origin: plan.messages}, base={}, warm={origin: 0})
+            worker.send("expect", base={origin: 0})
             await worker.wait("expecting")
         record.rss_mb = {worker.name: [rss_mb(worker.process.pid)] for worker in checked}
-        publisher.send("publish", count=plan.messages, size=plan.size, rate=plan.rate)
+        workload = {"messages": plan.messages, "size": plan.size, "rate": plan.rate}
+        publisher.send("publish", workload=workload)
         await _watch(plan, record, checked, stopped)
+        sent = {origin: await publisher.wait("published", timeout_s=DELIVERY_TIMEOUT_S)}
         for worker in checked:
+            worker.send("receive", sent=sent, stall_s=DELIVERY_TIMEOUT_S)
             await worker.wait("done", timeout_s=DELIVERY_TIMEOUT_S)
         await _collect_reports(plan, record, checked)
     return record

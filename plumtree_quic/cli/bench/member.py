@@ -1,13 +1,12 @@
 """`plumtree-quic cluster-member`: one node of a multi-host benchmark.
 
-There is no coordinator: members poll each other's progress. Each prints its results as one line of
-JSON, and `plumtree-quic cluster --merge` aggregates them. The counting code is in worker.py.
+Each member prints its report as one line of JSON, for `plumtree-quic cluster --merge`.
 """
 
 import asyncio
+import contextlib
 import json
-import signal
-import sys
+import tempfile
 import time
 from functools import partial
 from typing import Any
@@ -15,27 +14,20 @@ from typing import Any
 import attrs
 import click
 
-from plumtree_quic.cli.bench.cluster import (
-    STALL_TIMEOUT_S,
-    Workload,
-    expected_links,
-    split_messages,
-    workload_options,
-)
-from plumtree_quic.cli.bench.worker import Tally, publish
+from plumtree_quic.cli.bench.cleanup import cancel_on_signals, supervise
+from plumtree_quic.cli.bench.merge import aggregate_members
+from plumtree_quic.cli.bench.options import apply_store, read_workload, workload_options
+from plumtree_quic.cli.bench.participant import POLL_INTERVAL_S, Participant
+from plumtree_quic.cli.bench.plot import check_plot_path, draw
+from plumtree_quic.cli.bench.rendezvous import Rendezvous
+from plumtree_quic.cli.bench.workload import PREPARATION_S, Workload
 from plumtree_quic.cli.flags import read_settings, settings_options
 from plumtree_quic.config import Settings
-from plumtree_quic.errors import ConfigError, JoinError, LinkError, PlumtreeError
+from plumtree_quic.errors import ConfigError, JoinError, PlumtreeError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages.signed import MemberState
-from plumtree_quic.node import Delegate, Node, Subscription
 
-# Benchmark stages. A member is _COUNTING once it is ready to count deliveries. Members poll each
-# other with empty RPC requests; the reply is the stage and the monotonic clock.
-_STARTING, _COUNTING, _DONE = range(3)
-_POLL_INTERVAL_S = 0.25
-# Clock samples per peer. The sample with the shortest round trip gives the most accurate offset.
-_CLOCK_SAMPLES = 20
+# Time for all members to learn when the measured round starts.
+_START_DELAY_S = 4 * POLL_INTERVAL_S
 # Settings that only `plumtree-quic node` supports.
 _UNSUPPORTED_SETTINGS = (
     "log_format",
@@ -54,195 +46,197 @@ _UNSUPPORTED_SETTINGS = (
     "--nodes", type=click.IntRange(2, 256), required=True, help="Total number of members."
 )
 @workload_options
-def member(
-    nodes: int, messages: int, size: int, rate: float | None, publishers: int, **flags: Any
-) -> None:
+def member(nodes: int, plot: str | None, **flags: Any) -> None:
     """Run one node of a multi-host benchmark.
 
-    Run this command --nodes times, with the same --messages, --size, --rate and --publishers. It
-    takes the same settings as `plumtree-quic node`, but serves neither HTTP nor the admin socket.
+    Run this command --nodes times, with the same options for the workload. It takes the same
+    settings as `plumtree-quic node`, but serves neither HTTP nor the admin socket.
 
     Once all members have joined, they are sorted by node ID and the first --publishers of them
     start publishing. When all messages are delivered, each member prints a one-line report. Combine
-    the reports with `plumtree-quic cluster --merge`.
+    the reports with `plumtree-quic cluster --merge`. --plot on any member draws the whole run.
     """
-    if publishers > nodes:
-        raise ConfigError(f"--publishers {publishers} exceeds --nodes {nodes}")
-    workload = Workload(messages=messages, size=size, publishers=publishers, rate=rate)
-    asyncio.run(_run(nodes, workload, read_settings(flags)))
+    if flags["publishers"] > nodes:
+        raise ConfigError(f"--publishers {flags['publishers']} exceeds --nodes {nodes}")
+    if plot is not None:
+        check_plot_path(plot)
+    settings = apply_store(flags, read_settings(flags))
+    workload, sample = read_workload(flags, settings.config)
+
+    async def run(settings: Settings) -> dict[str, Any]:
+        with cancel_on_signals(), contextlib.ExitStack() as stack:
+            if flags["store"] and settings.node.state_dir is None:
+                path = stack.enter_context(tempfile.TemporaryDirectory(prefix="plumtree-member-"))
+                settings = attrs.evolve(settings, node=attrs.evolve(settings.node, state_dir=path))
+            return await _Member(nodes, workload, settings, sample, plot is not None).run()
+
+    reports = asyncio.run(run(settings))
+    if plot is not None:
+        draw(aggregate_members(reports), plot)
 
 
-async def _run(nodes: int, workload: Workload, settings: Settings) -> None:
-    task = asyncio.current_task()
-    assert task is not None
-    # PID 1 in a container ignores signals that have no handler.
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    try:
-        await _BenchMember(nodes, workload, settings).run_benchmark()
-    except asyncio.CancelledError:
-        sys.exit(128 + signal.SIGTERM)
+class _Member:
+    def __init__(
+        self, nodes: int, workload: Workload, settings: Settings, sample: bytes, plots: bool
+    ) -> None:
+        self._nodes = nodes
+        self._workload = workload
+        self._seeds = settings.node.seeds
+        self._plots = plots
+        self._rendezvous = Rendezvous()
+        self._participant = Participant(
+            settings,
+            self._rendezvous,
+            private=workload.private,
+            requests=workload.requests,
+            sample=sample,
+        )
+        self._node = self._participant.node
+        self._rendezvous.node = self._node
+        self._members: list[NodeId] = []
+        self._publishers: list[NodeId] = []
+        self._last_seqs: dict[str, int] = {}
+        self._started_at = time.monotonic()
 
-
-@attrs.frozen
-class _ClockOffset:
-    """How far another member's clock is ahead of ours, and the error bound of that estimate."""
-
-    ahead_ns: int
-    error_ns: int
-
-
-class _BenchMember(Delegate):
-    def __init__(self, nodes: int, workload: Workload, settings: Settings) -> None:
-        self.nodes = nodes
-        self.workload = workload
-        self.stage = _STARTING
-        self.seeds = settings.node.seeds
-        self.node = Node.from_settings(settings, delegate=self)
-
-    def on_request(self, sender: NodeId, payload: bytes) -> bytes:  # noqa: ARG002  (Delegate's signature)
-        return json.dumps([self.stage, time.monotonic_ns()]).encode()
-
-    async def run_benchmark(self) -> None:
-        started_at = time.monotonic()
-        async with self.node as node:
+    async def run(self) -> dict[str, Any]:
+        """Print this member's report. Return those of all members if they are to be plotted."""
+        workload = self._workload
+        async with self._node as node:
+            if workload.private and not self._participant.is_private():
+                raise ConfigError(
+                    f"--private needs the topic {workload.topic!r} in the policy's private_topics"
+                )
             _print_status(
-                f"{node.id} listens on {node.address} and is waiting for {self.nodes} members"
+                f"{node.id} listens on {node.address} and is waiting for {self._nodes} members"
             )
-            join_task = asyncio.create_task(self._join())
-            try:
-                await self._wait_for_convergence()
-            finally:
-                join_task.cancel()
-            publishers = self._live_members()[: self.workload.publishers]
-            message_counts, warmup_counts = split_messages(self.workload, publishers)
-            clocks = {
-                publisher: await self._measure_clock_offset(publisher)
-                for publisher in publishers
-                if publisher != node.id
-            }
-            offsets_ns: dict[str, int] = {
-                publisher: clock.ahead_ns for publisher, clock in clocks.items()
-            }
-            tally = Tally(message_counts, {}, warmup_counts, offsets_ns)
-            read_task = asyncio.create_task(self._count_deliveries(node.subscribe(), tally))
-            tally.start(node)
-            self.stage = _COUNTING
-            await self._wait_for_stage(_COUNTING)
-            startup_s = time.monotonic() - started_at
-            _print_status(f"all {self.nodes} members joined after {startup_s:.1f} s")
-            rate = self.workload.rate / self.workload.publishers if self.workload.rate else None
-            publish_task = asyncio.create_task(
-                publish(node, message_counts.get(node.id, 0), self.workload.size, rate)
+            await self._form_cluster()
+            measuring = self._participant.run(self._measure())
+            reports = await supervise(measuring, self._rendezvous.watch())
+            await self._rendezvous.finish()
+        click.echo(json.dumps(reports[node.id]))
+        return reports
+
+    async def _form_cluster(self) -> None:
+        join_task = asyncio.create_task(self._join())
+        try:
+            await self._participant.converge(self._nodes)
+        finally:
+            join_task.cancel()
+        self._members = self._rendezvous.fix_members()
+        if len(self._members) > self._nodes:
+            raise ConfigError(
+                f"found {len(self._members)} members, but --nodes is {self._nodes}: "
+                "use a separate cluster name for each run (PLUMTREE_CLUSTER)"
             )
-            try:
-                await self._wait_for_deliveries(tally)
-                await publish_task
-                # Measure the clock offsets again, to bound their drift. The publishers are still
-                # running, because they wait for us to reach _DONE.
-                final_clocks = {
-                    publisher: await self._measure_clock_offset(publisher) for publisher in clocks
-                }
-                self.stage = _DONE
-                await self._wait_for_stage(_DONE)
-            finally:
-                publish_task.cancel()
-                read_task.cancel()
-            clock_errors_ns = [
-                clock.error_ns
-                + final_clocks[publisher].error_ns
-                + abs(clock.ahead_ns - final_clocks[publisher].ahead_ns)
-                for publisher, clock in clocks.items()
-            ]
-            report = {
-                "event": "member",  # `cluster --merge` looks for lines that start with this
-                "node_id": node.id,
-                "nodes": self.nodes,
-                "run": attrs.asdict(self.workload),
-                "startup_s": round(startup_s, 3),
-                "elapsed_s": max(0.0, tally.last_delivery_at - tally.first_sent_at),
-                "clock_error_ms": round(max(clock_errors_ns, default=0) / 1e6, 3),
-                **tally.report(),
-            }
-        click.echo(json.dumps(report))
+        self._publishers = self._members[: self._workload.publishers]
+        self._last_seqs = dict.fromkeys(self._publishers, 0)
 
     async def _join(self) -> None:
         while True:
             try:
-                await self.node.join(self.seeds)
+                await self._node.join(self._seeds)
             except JoinError as error:
                 _print_status(f"warning: {error}")
             else:
                 return
 
-    async def _wait_for_convergence(self) -> None:
-        min_links = expected_links(self.nodes)
-        while self.node.peer_count() < self.nodes - 1 or len(self.node.peers()) < min_links:
-            await asyncio.sleep(_POLL_INTERVAL_S)
-        if self.node.peer_count() >= self.nodes:
-            raise ConfigError(
-                f"found {self.node.peer_count() + 1} members, but --nodes is {self.nodes}: "
-                "use a separate cluster name for each run (PLUMTREE_CLUSTER)"
-            )
+    async def _measure(self) -> dict[str, Any]:
+        rendezvous = self._rendezvous
+        participant = self._participant
+        has_older_member = await self._compare_options()
+        startup_s = time.monotonic() - self._started_at
+        clocks = {peer: await rendezvous.measure_clock(peer) for peer in self._publishers}
+        participant.clock_offsets_ns = {peer: clock.ahead_ns for peer, clock in clocks.items()}
+        participant.shift_s = clocks[self._publishers[0]].ahead_ns / 1e9
+        # An older member would count the warm-up as part of the run.
+        if not has_older_member:
+            await self._warm_up()
+        participant.begin_round(self._last_seqs)
+        start_at = await self._wait_for_start(has_older_member)
+        _print_status(f"All nodes connected: {self._nodes} members joined after {startup_s:.1f} s")
+        participant.reset_cpu_time()
+        if missing := await self._send_and_receive("sent", self._workload, start_at):
+            _print_status(f"warning: {missing} messages did not arrive")
+        # A node keeps sending and relaying until the others have everything.
+        await rendezvous.exchange("received")
+        figures = participant.report()
+        # Measure the clock offsets again, to bound their drift.
+        error_ns = 0
+        for peer, before in clocks.items():
+            after = await rendezvous.measure_clock(peer)
+            drift_ns = abs(before.ahead_ns - after.ahead_ns)
+            error_ns = max(error_ns, before.error_ns + after.error_ns + drift_ns)
+        tally = participant.tally
+        report = {
+            "event": "member",  # `cluster --merge` looks for lines that start with this
+            "node_id": self._node.id,
+            "nodes": self._nodes,
+            "run": self._workload.released_fields(),
+            "run_id": rendezvous.run_id,
+            "workload": attrs.asdict(self._workload),
+            "startup_s": round(startup_s, 3),
+            "elapsed_s": max(0.0, tally.last_delivery_at - tally.first_due_at),
+            # A request is timed on its caller's clock alone.
+            "clock_error_ms": 0.0 if self._workload.requests else round(error_ns / 1e6, 3),
+            **figures,
+        }
+        rendezvous.post("report", report)
+        return await rendezvous.collect("report", self._members if self._plots else [self._node.id])
 
-    def _live_members(self) -> list[NodeId]:
-        """Return the live members, sorted so that every node gets the same order."""
-        live_states = (MemberState.ALIVE, MemberState.SUSPECT)
-        members = self.node.members()
-        return sorted(member.node_id for member in members if member.state in live_states)
+    async def _compare_options(self) -> bool:
+        """Raise if another member has other options. Return whether any is from before 0.5.0."""
+        workload = self._workload
+        ours = attrs.asdict(workload)
+        options = await self._rendezvous.exchange("options", ours)
+        for peer, theirs in options.items():
+            if theirs is None:
+                if self._plots or Workload(**workload.released_fields()) != workload:
+                    raise ConfigError(
+                        f"{peer} runs a release without --duration, --payload, --plot, --private "
+                        "and --requests: upgrade it"
+                    )
+            elif names := [f"--{name}" for name in ours if theirs.get(name) != ours[name]]:
+                await self._rendezvous.finish()  # so that every member gives this reason
+                raise ConfigError(f"{peer} has other values for {', '.join(names)}: use the same")
+        return None in options.values()
 
-    async def _count_deliveries(self, messages: Subscription, tally: Tally) -> None:
-        async with messages:
-            async for message in messages:
-                tally.count(message)
+    async def _warm_up(self) -> None:
+        for number, workload in enumerate(self._workload.warmup()):
+            self._participant.begin_round(self._last_seqs)
+            await self._rendezvous.exchange(f"ready{number}")
+            if await self._send_and_receive(f"sent{number}", workload, time.monotonic()):
+                reasons = "; ".join(self._node.health().reasons) or "check the policies"
+                raise PlumtreeError(f"{self._node.id} did not receive the warm-up: {reasons}")
 
-    async def _wait_for_deliveries(self, tally: Tally) -> None:
-        """Wait until all messages have arrived or delivery stalls."""
-        last_count = 0
-        last_progress_at = time.monotonic()
-        while tally.delivered < tally.expected_total:
-            if tally.delivered > last_count:
-                last_count = tally.delivered
-                last_progress_at = time.monotonic()
-            elif time.monotonic() - last_progress_at > STALL_TIMEOUT_S:
-                missing = tally.expected_total - last_count
-                _print_status(f"warning: {missing} messages did not arrive")
-                return
-            await asyncio.sleep(0.05)
+    async def _wait_for_start(self, has_older_member: bool) -> float:
+        """Wait for the time that the first publisher chooses, and return it on our clock."""
+        leader = self._publishers[0]
+        self._rendezvous.post("ready")
+        if has_older_member or leader == self._node.id:
+            await self._rendezvous.collect("ready", self._members)
+        if has_older_member:
+            return time.monotonic()  # as that member does
+        self._rendezvous.post("start", time.monotonic() + _START_DELAY_S)
+        times = await self._rendezvous.collect("start", [leader])
+        start_at = float(times[leader]) - self._participant.shift_s
+        lead_s = PREPARATION_S if self._workload.rate else 0.0
+        await asyncio.sleep(start_at - lead_s - time.monotonic())
+        return start_at
 
-    async def _wait_for_stage(self, stage: int) -> None:
-        """Wait until all other members reach `stage`. A departed member counts as _DONE."""
-        for peer in self._live_members():
-            while peer != self.node.id:
-                progress = await self._query_progress(peer)
-                if progress is None and stage != _DONE:
-                    raise PlumtreeError(f"{peer} disappeared before the run started")
-                if progress is None or progress[0] >= stage:
-                    break
-                await asyncio.sleep(_POLL_INTERVAL_S)
-
-    async def _query_progress(self, peer: NodeId) -> tuple[int, int] | None:
-        """Return the stage and clock (ns) of `peer`, or None if it is no longer a member."""
-        while peer in self._live_members():
-            try:
-                stage, clock_ns = json.loads(await self.node.request(peer, b""))
-            except (TimeoutError, LinkError):
-                continue  # the link is being replaced, or the host is overloaded
-            return int(stage), int(clock_ns)
-        return None
-
-    async def _measure_clock_offset(self, peer: NodeId) -> _ClockOffset:
-        """Estimate the clock offset of `peer`, assuming that it replied halfway through the RTT."""
-        best_offset = _ClockOffset(0, 1 << 62)
-        for _ in range(_CLOCK_SAMPLES):
-            sent_ns = time.monotonic_ns()
-            progress = await self._query_progress(peer)
-            received_ns = time.monotonic_ns()
-            if progress is None:
-                raise PlumtreeError(f"publisher {peer} disappeared before the run finished")
-            error_ns = (received_ns - sent_ns) // 2
-            if error_ns < best_offset.error_ns:
-                best_offset = _ClockOffset(progress[1] - sent_ns - error_ns, error_ns)
-        return best_offset
+    async def _send_and_receive(self, step: str, workload: Workload, start_at: float) -> int:
+        """Run one round, and return how many broadcasts did not arrive."""
+        if self._node.id in self._publishers:
+            position = self._publishers.index(self._node.id)
+            self._rendezvous.post(step, await self._participant.send(workload, position, start_at))
+        # Polling any earlier would add to the load.
+        await asyncio.sleep(start_at + workload.scheduled_s - time.monotonic())
+        sent = await self._rendezvous.collect(step, self._publishers)
+        for position, peer in enumerate(self._publishers):
+            if sent[peer] is None:  # an older release, which does not report it
+                count = len(range(position, workload.messages or 0, workload.publishers))
+                sent[peer] = {"count": count, "last_seq": count}
+            self._last_seqs[peer] = sent[peer]["last_seq"]
+        return await self._participant.tally.wait_for(sent)
 
 
 def _print_status(text: str) -> None:

@@ -5,30 +5,29 @@ import json
 import os
 import signal
 import sys
-from collections import Counter
 
 import pytest
 from click.testing import CliRunner
 
 from plumtree_quic.cli.bench import cluster as cluster_module
-from plumtree_quic.cli.bench.cluster import (
-    LocalCluster,
-    WorkerProcess,
-    cluster,
-    format_share,
-    local_cluster,
-    percentile_ms,
-)
-from plumtree_quic.cli.bench.worker import latency_bucket, ranges_of
+from plumtree_quic.cli.bench import processes
+from plumtree_quic.cli.bench.cleanup import FATAL_SIGNALS, cancel_on_signals
+from plumtree_quic.cli.bench.cluster import cluster
+from plumtree_quic.cli.bench.processes import LocalCluster, WorkerProcess, local_cluster
+from plumtree_quic.cli.bench.results import Event, aggregate
+from plumtree_quic.cli.bench.summary import format_share
+from plumtree_quic.cli.bench.workload import Workload
+from plumtree_quic.cli.main import run
 from plumtree_quic.errors import PlumtreeError
+from tests.rigs.bench import report
+from tests.rigs.pages import ROOT
 
-RESULT = {
-    "nodes": 2, "messages": 10, "size_bytes": 1024, "publishers": 1, "delivered": 10,
-    "expected": 10, "lost": 0, "duplicates": 0, "elapsed_s": 1.0, "deliveries_per_s": 10.0,
-    "cpu_s_total": 1.0, "cpu_s_startup": 1.0, "deliveries_per_cpu_s": 10.0,
-    "latency_ms": {"p50": 1.0, "p99": 2.0, "max": 3.0}, "rmr": 0.0, "rmr_total": 0.1,
-    "rss_mb_max": 50.0, "startup_s": 1.0,
-}  # fmt: skip
+
+def invoke(monkeypatch, *arguments, **changes):
+    workload = Workload(messages=1000, size=100, rate=200.0)
+    result = aggregate(workload, 3, [report(**changes)], [Event("killed", "n2", 103)])
+    monkeypatch.setattr(cluster_module, "_run", lambda **_: result | {"clock_error_ms": 0.5})
+    return CliRunner().invoke(cluster, arguments, catch_exceptions=False)
 
 
 @pytest.mark.parametrize("arguments", [[], ["--json"]])
@@ -36,33 +35,74 @@ RESULT = {
     ("changes", "code"),
     [
         ({}, 0),
-        ({"delivered": 9, "lost": 1}, 1),
-        ({"delivered": 11, "lost": -1}, 1),
+        ({"delivered": 999}, 1),
+        ({"delivered": 1001}, 1),
         ({"duplicates": 1}, 1),
+        ({"warmup": {"due": 1, "copies": 2, "duplicates": 1}}, 1),
     ],
 )
 def test_exit_code_is_1_unless_delivery_was_exactly_once(monkeypatch, arguments, changes, code):
-    async def run(nodes, run, preset):
-        return RESULT | changes
+    assert invoke(monkeypatch, *arguments, **changes).exit_code == code
 
-    monkeypatch.setattr(cluster_module, "_run_benchmark", run)
-    done = CliRunner().invoke(cluster, arguments)
-    assert done.exit_code == code
-    if arguments:
-        (line,) = done.stdout.splitlines()
-        assert json.loads(line) == RESULT | changes
+
+def test_json_is_one_line_and_the_manual_defines_every_key(monkeypatch):
+    (line,) = invoke(monkeypatch, "--json").stdout.splitlines()
+    page = (ROOT / "docs" / "benchmarking.md").read_text()
+    assert [key for key in json.loads(line) if f"`{key}`" not in page] == []
 
 
 def test_summary_explains_its_figures_within_80_columns(monkeypatch):
-    async def run(nodes, run, preset):
-        return RESULT | {"clock_error_ms": 0.5}
-
-    monkeypatch.setattr(cluster_module, "_run_benchmark", run)
-    output = CliRunner().invoke(cluster).stdout
-    assert "CPU time per delivery 100,000 µs at 10 messages/s" in " ".join(output.split())
-    assert "0.0% (10.0% including warm-up)" in output
-    assert "RMR" not in output
+    output = invoke(monkeypatch, setup={"settings": {"zone": "\x1b[2J" * 20}}).stdout
+    words = " ".join(output.split())
+    assert "CPU time per delivery 1,000 µs at 100 messages/s" in words
+    assert "0.0% (10.0% including warm-up)" in words
+    assert "Node n2 killed at 3.000 s, while publishing" in words
+    assert "Warning: The offered rate was missed" in words
+    assert "zone=\\x1b" in words
     assert max(map(len, output.splitlines())) <= 80
+
+
+SHARED_MISTAKES = {
+    "--duration 1 --messages 1000": "--duration cannot be combined with --messages",
+    "--duration 1 --rate 0.1": "would send no message",
+    "--duration 0": "not in the range",
+    "--rate nan": "--rate nan",
+    "--payload sample --size 1024": "--payload cannot be combined with --size",
+    "--payload missing": "cannot read --payload missing",
+    "--payload .": "Is a directory",
+    "--payload /dev/null": "has 0 bytes",
+    "--payload /dev/zero": "--set max_message_size",
+    "--size 65537": "--set max_message_size",
+    "--requests --store": "never stored",
+    "--requests --private": "no topic",
+    "--private --set sign=off": "private topics are signed",
+    "--store --set storage.enabled=false": "--store cannot be combined with --set",
+    "--set lingr=1": "did you mean linger",
+    "--plot missing/a.png": "does not exist",
+    "--plot a.txt": ".png, .svg or .pdf",
+    "--publishers 4": "--publishers 4",
+}
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        *(
+            (f"{command} {options}", message)
+            for command in ("cluster", "cluster-member")
+            for options, message in SHARED_MISTAKES.items()
+        ),
+        ("cluster --restart", "requires --kill"),
+        ("cluster --kill 2", "two nodes must survive"),
+        ("cluster --set require_private=a", "requires --private"),
+        ("cluster-member --kill 1", "No such option"),
+        ("cluster-member --key-type rsa", "No such option"),
+    ],
+)
+def test_senseless_options_are_usage_errors(line, message, capsys, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert run([*line.split(), "--nodes=3"]) == 2
+    assert message in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -97,16 +137,42 @@ async def test_second_sigterm_does_not_interrupt_cleanup(monkeypatch):
     assert not created[0].directory.exists()
 
 
-def test_no_percentile_exceeds_the_maximum_latency():
-    longest_s = 0.2054  # the midpoint of its bucket is 0.2055
-    latencies = Counter([latency_bucket(0.009), latency_bucket(longest_s)])
-    assert percentile_ms(latencies, 0.99, longest_s) == 205.4
-    assert percentile_ms(latencies, 0.50, longest_s) == pytest.approx(9, rel=0.01)
+@pytest.mark.parametrize("name", ["HUP", "INT", "QUIT", "USR1", "USR2", "ALRM", "XCPU", "ABRT"])
+async def test_fatal_signal_cancels_the_task_unless_it_is_ignored(name):
+    number = getattr(signal, f"SIG{name}")
+    assert number in FATAL_SIGNALS
+
+    async def signaled():
+        with cancel_on_signals():
+            os.kill(os.getpid(), number)
+            await asyncio.sleep(60)
+
+    original = signal.signal(number, signal.SIG_IGN)
+    try:
+        with cancel_on_signals():
+            assert signal.getsignal(number) is signal.SIG_IGN
+        signal.signal(number, signal.SIG_DFL)
+        with pytest.raises(SystemExit, match=str(128 + number)):
+            await signaled()
+        assert signal.getsignal(number) is signal.SIG_DFL
+    finally:
+        signal.signal(number, original or signal.SIG_DFL)
 
 
-def test_received_flags_are_reported_as_ranges():
-    assert ranges_of(bytearray(5)) == []
-    assert ranges_of(bytearray([1, 1, 0, 1, 0, 1])) == [(1, 2), (4, 4), (6, 6)]
+async def test_silent_worker_is_named_and_killed(monkeypatch):
+    monkeypatch.setattr(processes, "SILENCE_TIMEOUT_S", 0)
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), asyncio.subprocess.PIPE)
+    worker = WorkerProcess("n0", await asyncio.create_subprocess_exec("sleep", "200", **pipes))
+    worker.address = "127.0.0.1:1"
+
+    async def watch():
+        async with local_cluster() as instance:
+            instance.workers.append(worker)
+            await instance.watch()
+
+    with pytest.raises(PlumtreeError, match="node process n0 has not responded"):
+        await watch()
+    assert worker.process.returncode == -signal.SIGKILL
 
 
 async def test_verbose_worker_does_not_block_and_its_last_line_is_kept():

@@ -1,7 +1,6 @@
 """`plumtree-quic cluster-member` processes, and `cluster --merge` on their output."""
 
 import json
-import os
 import signal
 import subprocess
 import sys
@@ -9,53 +8,21 @@ import sys
 import pytest
 from click.testing import CliRunner
 
-from plumtree_quic.cli.bench.cluster import cluster, merge_reports
+from plumtree_quic.cli.bench.cluster import cluster
 from plumtree_quic.cli.bench.member import member
+from plumtree_quic.cli.bench.merge import merge_reports
 from plumtree_quic.errors import ConfigError
-from tests.rigs.pki import Pki
-from tests.rigs.relay import free_port
+from tests.rigs.bench import finished, members, wait_until_connected
 from tests.rigs.terminals import identity
-from tests.rigs.waiting import SPARE_HOST, WAIT_S
-
-NAMES = ("a", "b", "c")
+from tests.rigs.waiting import WAIT_S
 
 
 @pytest.fixture(scope="module")
 def outputs(tmp_path_factory):
-    """The output of three members. As on separate hosts, each knows its files and one seed."""
-    folder = tmp_path_factory.mktemp("members")
-    pki = Pki("test")
-    (folder / "ca.crt").write_bytes(pki.ca_pem)
-    seed = f"{SPARE_HOST}:{free_port(SPARE_HOST)}"
-    started = []
-    for name in NAMES:
-        pki.node(name).write(folder, name)
-        settings = {
-            "PLUMTREE_CERT": str(folder / f"{name}.crt"),
-            "PLUMTREE_KEY": str(folder / f"{name}.key"),
-            "PLUMTREE_CA": str(folder / "ca.crt"),
-            "PLUMTREE_PRESET": "lan",
-            "PLUMTREE_LISTEN": seed if name == "a" else "127.0.0.1:0",
-            "PLUMTREE_SEEDS": seed,
-        }
-        options = ("--nodes=3", "--messages=300", "--size=100", "--publishers=2", "--rate=300")
-        started.append(
-            subprocess.Popen(
-                [sys.executable, "-m", "plumtree_quic", "cluster-member", *options],
-                env={**os.environ, **settings},
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT,
-                text=True,
-            )
-        )
-    try:
-        texts = [each.communicate(timeout=WAIT_S)[0] for each in started]
-    finally:
-        for each in started:
-            each.kill()
-            each.wait()
-    assert [each.returncode for each in started] == [0, 0, 0], texts
-    return texts
+    """The output of three members."""
+    options = ("--messages=300", "--size=100", "--publishers=2", "--rate=300")
+    with members(tmp_path_factory.mktemp("members"), *options, a=(), b=(), c=()) as started:
+        return ["".join(finished(each)) for each in started]
 
 
 @pytest.mark.slow
@@ -71,7 +38,8 @@ def test_merged_reports_match_a_single_host_summary(outputs, tmp_path):
     assert result["elapsed_s"] > 0
     assert 0 <= result["latency_ms"]["p50"] <= result["latency_ms"]["max"]
     assert result["clock_error_ms"] > 0
-    shown = CliRunner().invoke(cluster, ["--merge", "-"], input="".join(outputs))
+    ignored = ("--restart", "--requests", "--store", "--set=x", "--payload=missing")
+    shown = CliRunner().invoke(cluster, ["--merge", "-", *ignored], input="".join(outputs))
     assert "600 of 600" in shown.stdout
     assert "Latency error from clock offsets" in shown.stdout
 
@@ -81,7 +49,7 @@ def test_inconsistent_reports_are_not_merged(outputs):
     reports = [line for text in outputs for line in text.splitlines() if line.startswith("{")]
     with pytest.raises(ConfigError, match="reports from 2 of 3 members"):
         merge_reports(reports[:2])
-    with pytest.raises(ConfigError, match="two reports from spiffe://test/node/"):
+    with pytest.raises(ConfigError, match="two reports from spiffe://dev/node/"):
         merge_reports([*reports, reports[0]])
     with pytest.raises(ConfigError, match="no report to merge"):
         merge_reports(["all 3 members joined"])
@@ -91,6 +59,62 @@ def test_inconsistent_reports_are_not_merged(outputs):
     assert other != reports[2]
     with pytest.raises(ConfigError, match="different options"):
         merge_reports([*reports[:2], other])
+    with pytest.raises(ConfigError, match="different runs"):
+        merge_reports([*reports[:2], reports[2].replace('"run_id": ', '"run_id": 1')])
+
+
+@pytest.mark.slow
+def test_members_store_a_private_sample_and_plot_the_whole_run(tmp_path):
+    (tmp_path / "sample").write_bytes(b"coffee" * 50)
+    # The small limit makes the members fetch each other's reports in parts.
+    options = "--store --private --payload=sample --duration=300ms --set=max_message_size=300"
+    own = {"a": ["--plot=plot.svg", "--state-dir=state"], "b": []}
+    for _ in range(2):  # the second run finds the messages of the first in a store
+        with members(tmp_path, *options.split(), **own) as started:
+            result = merge_reports(finished(each)[0] for each in started)
+        assert result["messages"] == result["expected"] == result["delivered"] > 0
+        assert result["duplicates"] == 0
+    assert (result["private"], result["store"], result["size_bytes"]) == (True, True, 300)
+    stored = b"".join(
+        each.read_bytes() for each in (tmp_path / "state").rglob("*") if each.is_file()
+    )
+    assert len(stored) > 300 * result["messages"]
+    assert b"coffee" not in stored
+    assert not list(tmp_path.glob("plumtree-*"))
+    assert "Deliveries over time" in (tmp_path / "plot.svg").read_text()
+
+
+@pytest.mark.slow
+def test_members_send_requests(tmp_path):
+    with members(tmp_path, "--requests", "--publishers=2", "--messages=51", a=(), b=()) as started:
+        result = merge_reports(finished(each)[0] for each in started)
+    assert (result["requests"], result["expected"], result["delivered"]) == (True, 51, 51)
+
+
+@pytest.mark.slow
+def test_members_with_different_options_do_not_start(tmp_path):
+    with members(tmp_path, a=["--size=100"], b=[]) as started:
+        for each in started:
+            assert "has other values for --size" in finished(each, code=2)[1]
+
+
+@pytest.mark.slow
+def test_member_that_cannot_publish_ends_the_run_everywhere(tmp_path):
+    rules = 'allow = [{identities = ["/node/*"], may = ["join", "relay"]}]'
+    (tmp_path / "policy.toml").write_text(rules)
+    with members(tmp_path, "--policy=policy.toml", a=(), b=()) as (a, b):
+        assert "node/a cannot publish" in finished(a, code=1)[1]
+        assert "node/a stopped before the run finished" in finished(b, code=1)[1]
+    with members(tmp_path, "--policy=policy.toml", "--private", "--nodes=2", a=()) as (a,):
+        assert "private_topics" in finished(a, code=2)[1]
+
+
+@pytest.mark.slow
+def test_member_that_dies_is_named(tmp_path):
+    with members(tmp_path, "--rate=10", "--duration=1h", a=(), b=()) as (a, b):
+        wait_until_connected(b)
+        b.kill()
+        assert "node/b stopped before the run finished" in finished(a, code=1)[1]
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,106 @@
+"""The arithmetic of a benchmark's result, its warnings and its plot."""
+
+import math
+from collections import Counter
+
+import attrs
+import pytest
+
+from plumtree_quic.cli.bench.latency import Timeline, latency_bucket, percentile_ms
+from plumtree_quic.cli.bench.plot import draw
+from plumtree_quic.cli.bench.results import Event, aggregate
+from plumtree_quic.cli.bench.workload import Workload
+from tests.rigs.bench import report
+
+PACED = Workload(messages=1000, size=100, rate=100.0)
+
+
+def test_paced_messages_occupy_as_many_intervals():
+    result = aggregate(PACED, 2, [report(end_s=9.991)])
+    assert (result["elapsed_s"], result["achieved_rate"], result["offered_rate"]) == (10, 100, 100)
+    assert result["warnings"] == []
+
+
+@pytest.mark.parametrize(
+    ("changes", "achieved", "behind_s"),
+    [
+        pytest.param({"sending_s": 20, "end_s": 20}, 50, 10, id="slow publisher"),
+        pytest.param({"end_s": 12.501}, 80, 2.5, id="slow subscriber"),
+        pytest.param({"lag_s": 3}, 100, 3, id="stall and recovery"),
+    ],
+)
+def test_missed_rate_is_reported(changes, achieved, behind_s):
+    result = aggregate(PACED, 2, [report(**changes)])
+    assert result["rate_missed"]
+    assert (result["achieved_rate"], result["behind_schedule_s"]) == (achieved, behind_s)
+    assert "rate was missed" in result["warnings"][0]
+
+
+def test_long_network_path_is_not_a_missed_rate():
+    distant = report(end_s=11, latencies={latency_bucket(1): 1000}, latency_max_s=1)
+    assert not aggregate(PACED, 2, [distant])["rate_missed"]
+
+
+@pytest.mark.parametrize(
+    ("hosts", "other_cpu_s", "cores", "utilization"),
+    [("aa", 0, 2, 0.9), ("ab", 0, 4, 0.45), ("a", 9, 2, 0.9)],
+)
+def test_saturation_is_judged_per_host(hosts, other_cpu_s, cores, utilization):
+    reports = [report(host={"name": name, "busy_cores": 0.9}) for name in hosts]
+    result = aggregate(PACED, 2, reports, other_cpu_s=other_cpu_s)
+    assert (result["cores"], result["cpu_utilization"]) == (cores, utilization)
+    assert result["cpu_saturated"] == ("scheduler" in str(result["warnings"])) == (cores == 2)
+
+
+def test_events_say_whether_publishing_had_ended():
+    events = [Event("killed", "n2", 103), Event("restarted", "n2", 111)]
+    result = aggregate(PACED, 3, [report()], events)
+    assert [(each["at_s"], each["publishing_ended"]) for each in result["events"]] == [
+        (3, False),
+        (11, True),
+    ]
+    assert "restarted after publishing had ended" in result["warnings"][0]
+
+
+def test_repeated_sample_warns_only_if_it_is_compressed():
+    workload = attrs.evolve(PACED, payload="digest")
+    assert not aggregate(workload, 2, [report()])["warnings"]
+    (warning,) = aggregate(workload, 2, [report(setup={"compression": True})])["warnings"]
+    assert "compress better" in warning
+
+
+def test_setups_that_differ_are_all_listed():
+    other = report(setup={"engines": ["aioquic", "qh3"], "settings": {"zone": "b"}})
+    result = aggregate(PACED, 2, [report(setup={"settings": {"zone": "a"}}), other])
+    assert result["engine"] == ["aioquic", "qh3"]
+    assert result["settings"] == {"zone": ["a", "b"]}
+    assert result["preset"] == "lan"
+
+
+def test_percentiles_resolve_the_tail():
+    latencies = {latency_bucket(0.001): 995, latency_bucket(0.1): 4, latency_bucket(1): 1}
+    result = aggregate(PACED, 2, [report(latencies=latencies, latency_max_s=1)])
+    expected = {"p50": 1, "p99": 1, "p999": 100, "max": 1000}
+    assert result["latency_ms"] == pytest.approx(expected, rel=0.01)
+
+
+def test_no_percentile_exceeds_the_maximum_latency():
+    longest_s = 0.2054  # the midpoint of its bucket is 0.2055
+    latencies = Counter([latency_bucket(0.009), latency_bucket(longest_s)])
+    assert percentile_ms(latencies, 0.99, longest_s) == 205.4
+
+
+def test_timeline_stays_small_and_shows_an_outage():
+    timeline = Timeline()
+    for tick in (*range(4000), *range(6000, 10_000)):
+        timeline.add(100.0005 + tick / 1000, 1, 0.002, 0.002)
+    assert len(timeline.bins) <= 200
+    rows = aggregate(PACED, 2, [report(timeline=timeline.report())])["curves"]["timeline"]
+    assert [round(row[0], 2) for row in rows if row[1] == 0] == [4.05, 5.95]
+    assert {(round(row[1]), round(row[2])) for row in rows if not math.isnan(row[2])} == {(1000, 2)}
+
+
+def test_run_without_a_delivery_can_be_plotted(tmp_path):
+    nothing = report(delivered=0, latencies={}, timeline=Timeline().report(), last_at=None)
+    draw(aggregate(PACED, 2, [nothing]), tmp_path / "plot.svg")
+    assert "0 of 1,000" in (tmp_path / "plot.svg").read_text()
