@@ -150,7 +150,8 @@ def renew(out: str, days: int | None, crl: bool, names: tuple[str, ...]) -> None
 
     Each certificate keeps its identity and gets a new key of the same type. The files keep their
     mode and owner, and running nodes load them in about a second. The previous certificate stays
-    valid until it expires.
+    valid until it expires, and `certs revoke NAME` no longer applies to it. If its key may have
+    leaked, revoke it instead, and then reissue it with `certs --force NAME`.
 
     An expired certificate can be renewed. If any NAME is unknown or revoked, nothing is renewed.
     """
@@ -182,14 +183,24 @@ def revoke(out: str, days: int, names: tuple[str, ...]) -> None:
     """Add the certificates of NAME... to the CA's revocation list, DIR/ca.crl.
 
     Nodes started with --crl DIR/ca.crl check the file once per second. They disconnect revoked
-    nodes and reject their connections and signatures. Entries are never removed. To replace a
-    certificate, revoke it first: reissuing NAME with --force overwrites DIR/NAME.crt.
+    nodes and reject their connections and signatures. Entries are never removed.
+
+    Only the certificate now in DIR/NAME.crt is revoked. To replace a certificate, revoke it first:
+    reissuing NAME with --force or `certs renew` leaves the previous one valid until it expires. To
+    revoke a previous one, save a copy of it as DIR/NAME-old.crt, and revoke NAME-old. If you have
+    no copy, deny the identity in the nodes' policy file.
 
     The CRL expires after --days. Renew it with `certs renew --crl`, or by passing --out without any
     names. Requires the CA key, DIR/ca.key.
     """
     path = DevCa.open(out).revoke(*names, days=days)
     click.echo(f"{Path(out, path.name)}: {'revoked ' + ', '.join(names) if names else 'renewed'}")
+    if names:
+        click.echo(
+            "note: this does not revoke earlier certificates that renew or --force replaced; "
+            "see `certs revoke --help`",
+            err=True,
+        )
 
 
 @click.command(no_args_is_help=True)

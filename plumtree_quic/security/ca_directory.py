@@ -10,6 +10,9 @@ Kubernetes Secret volume, the files briefly become symbolic links that lead thro
 
 Replacing `current` commits the update. Wherever the process dies, readers see either all the old
 files or all the new ones, and the next holder of the lock turns the links back into regular files.
+
+Where links are unavailable (FAT, SMB, shared folders of virtual machines), the files are renamed
+one by one. That rolls back after an error or interrupt, but not if the process is killed.
 """
 
 import contextlib
@@ -20,7 +23,7 @@ import shutil
 import stat
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 from plumtree_quic import system
@@ -31,6 +34,11 @@ LOCK_TIMEOUT_S = 120.0
 
 _LOCK_POLL_S = 0.02
 _UPDATE_DIRECTORY = ".plumtree-update"
+_LOCK_DIRECTORY = ".plumtree-lock"
+# How file systems report that they cannot lock or sync a directory.
+_UNSUPPORTED = {
+    errno.EBADF, errno.EINVAL, errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP,
+}  # fmt: skip
 
 # The process, thread and directory of each lock that is held.
 _held_locks: set[tuple[int, int, Path]] = set()
@@ -45,12 +53,7 @@ def locked(directory: Path) -> Iterator[None]:
         return
     with contextlib.ExitStack() as stack:
         with _reporting(f"open {directory}"):
-            # Unlike a lock file, this also works in a read-only directory.
-            descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-            stack.callback(os.close, descriptor)
-            _acquire(descriptor, directory)
-        # Closing would not release the lock if another thread has forked meanwhile.
-        stack.callback(fcntl.flock, descriptor, fcntl.LOCK_UN)
+            _acquire(directory, stack)
         stack.callback(_held_locks.discard, holder)
         _held_locks.add(holder)
         _finish_update(directory)
@@ -63,63 +66,115 @@ def write_files(directory: Path, contents: Mapping[str, bytes]) -> None:
     Existing files keep their mode and owner, and symbolic links are followed. A new ``*.key`` file
     has mode 0600.
     """
-    update = _resolve(directory) / _UPDATE_DIRECTORY
-    try:
-        with _reporting(f"write {', '.join(contents)} in {directory}"):
-            targets = {name: _target_of(directory / name) for name in contents}
-            for path in (update, update / "old", update / "new"):
-                path.mkdir()
-                path.chmod(0o755)  # whatever the umask, nodes of other users must get through
-            for name, target in targets.items():
-                for version in ("old", "new"):
-                    _symlink(update / version / name, _version_of(target, version))
-                _stage(target, "new", contents[name], is_key=name.endswith(".key"))
-            _commit(update, targets)
-    finally:
-        _finish_update(directory)
+    with _reporting(f"write {', '.join(contents)} in {directory}"):
+        targets = {name: _target_of(directory / name) for name in contents}
+        if not any(map(Path.is_symlink, targets.values())):
+            # File systems reject links with all kinds of errors. Any other fault recurs below.
+            with contextlib.suppress(OSError):
+                _write_through_links(directory, targets, contents)
+                return
+        _write_one_by_one(targets, contents)
 
 
-def _acquire(descriptor: int, directory: Path) -> None:
+def _acquire(directory: Path, stack: contextlib.ExitStack) -> None:
+    """Lock `directory` until `stack` closes."""
+    # Unlike a lock file, this works in a read-only directory and cannot go stale.
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    stack.callback(os.close, descriptor)
+    with _ignoring(*_UNSUPPORTED):
+        flags = fcntl.LOCK_EX | fcntl.LOCK_NB
+        _wait_for_lock(lambda: fcntl.flock(descriptor, flags), directory, hint="stop it")
+        # Closing would not release the lock if another thread has forked meanwhile.
+        stack.callback(fcntl.flock, descriptor, fcntl.LOCK_UN)
+        return
+    if os.access(directory, os.W_OK, effective_ids=True):
+        lock = directory / _LOCK_DIRECTORY
+        _wait_for_lock(lock.mkdir, directory, hint=f"remove {lock} if it was killed")
+        stack.callback(shutil.rmtree, lock, ignore_errors=True)
+
+
+def _wait_for_lock(try_lock: Callable[[], None], directory: Path, *, hint: str) -> None:
     deadline = time.monotonic() + LOCK_TIMEOUT_S
     while True:
-        with contextlib.suppress(BlockingIOError):
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        with contextlib.suppress(BlockingIOError, FileExistsError):
+            try_lock()
             return
         if time.monotonic() >= deadline:
             raise CredentialsError(
                 f"{directory} is still locked by another command after {LOCK_TIMEOUT_S:g} s; "
-                "wait for that command or stop it, then try again"
+                f"wait for that command or {hint}, then try again"
             )
         time.sleep(_LOCK_POLL_S)
 
 
 def _target_of(path: Path) -> Path:
-    """Return the file that writing to `path` replaces."""
+    """Return the file that writing to `path` replaces.
+
+    That is a link itself if it leads to no file, or to another certificate, key or CRL of this CA.
+    """
     target = _resolve(path)
-    if os.path.lexists(target) and not target.is_file():
-        raise CredentialsError(f"{path} is not a regular file; remove it")
     if path.is_symlink():
-        if not target.parent.is_dir():
-            raise CredentialsError(f"{path} is a broken link to {target}; remove it")
-        for other in path.parent.iterdir():
-            is_ca_file = other.suffix in (".crt", ".key", ".crl")
-            if is_ca_file and other != path and _resolve(other) == target:
-                raise CredentialsError(
-                    f"{path} is a link, and writing to it would overwrite {other.name}; "
-                    "remove the link"
-                )
+        is_shared = any(
+            other != path and other.suffix in (".crt", ".key", ".crl") and _resolve(other) == target
+            for other in path.parent.iterdir()
+        )
+        if is_shared or not target.is_file():
+            return path
+    elif target.exists() and not target.is_file():
+        raise CredentialsError(f"{path} is not a regular file; remove it")
     return target
+
+
+def _write_through_links(
+    directory: Path, targets: Mapping[str, Path], contents: Mapping[str, bytes]
+) -> None:
+    update = _resolve(directory) / _UPDATE_DIRECTORY
+    try:
+        for path in (update, update / "old", update / "new"):
+            path.mkdir()
+            path.chmod(0o755)  # whatever the umask, nodes of other users must get through
+        for name, target in targets.items():
+            _remove_versions(target)
+            for version in ("old", "new"):
+                _symlink(update / version / name, _version_of(target, version))
+            _stage(target, "new", contents[name], is_key=name.endswith(".key"))
+        _commit(update, targets)
+    finally:
+        _finish_update(directory)
+
+
+def _write_one_by_one(targets: Mapping[str, Path], contents: Mapping[str, bytes]) -> None:
+    uncommitted: list[Path] = []
+    try:
+        for name, target in targets.items():
+            _remove_versions(target)
+            _stage(target, "new", contents[name], is_key=name.endswith(".key"))
+            _back_up(target, is_key=name.endswith(".key"))
+        for target in targets.values():
+            uncommitted.append(target)
+            _version_of(target, "new").replace(target)
+        uncommitted.clear()
+    finally:
+        for target in uncommitted:
+            if not _version_of(target, "new").exists():
+                _move_into_place(target, "old")
+        for target in targets.values():
+            _remove_versions(target)
 
 
 def _stage(target: Path, version: str, content: bytes, *, is_key: bool) -> None:
     """Write a version of `target` beside it, with the same owner and permissions."""
     path = _version_of(target, version)
-    path.unlink(missing_ok=True)
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if is_key else 0o644)
     with os.fdopen(descriptor, "wb") as file:
-        if target.exists():
+        # A key that links to a certificate must not inherit its public mode.
+        if target.is_file() and _resolve(target).suffix == target.suffix:
             _copy_owner(target, descriptor)
-            shutil.copystat(target, path)  # on Linux, this includes the ACL
+            try:
+                shutil.copystat(target, path)  # on Linux, this includes the ACL
+            except OSError:
+                if path.stat().st_mode != target.stat().st_mode:  # a mount can fix the mode
+                    raise
         file.write(content)
         file.flush()
         system.sync(descriptor)
@@ -127,6 +182,9 @@ def _stage(target: Path, version: str, content: bytes, *, is_key: bool) -> None:
 
 def _copy_owner(target: Path, descriptor: int) -> None:
     status = target.stat()
+    staged = os.fstat(descriptor)
+    if (staged.st_uid, staged.st_gid) == (status.st_uid, status.st_gid):
+        return
     try:
         os.fchown(descriptor, status.st_uid, status.st_gid)
     except OSError as error:
@@ -142,6 +200,17 @@ def _copy_owner(target: Path, descriptor: int) -> None:
             ) from None
 
 
+def _back_up(target: Path, *, is_key: bool) -> None:
+    backup = _version_of(target, "old")
+    if target.is_symlink():
+        backup.symlink_to(target.readlink())
+    elif target.exists():
+        try:
+            os.link(target, backup)
+        except OSError:  # no hard links on this file system, or to other users' files
+            _stage(target, "old", target.read_bytes(), is_key=is_key)
+
+
 def _commit(update: Path, targets: Mapping[str, Path]) -> None:
     if len(targets) == 1:
         (target,) = targets.values()
@@ -149,11 +218,7 @@ def _commit(update: Path, targets: Mapping[str, Path]) -> None:
         return
     _symlink(update / "current", update / "old")
     for name, target in targets.items():
-        if target.exists():
-            try:
-                os.link(target, _version_of(target, "old"))
-            except PermissionError:  # Linux forbids hard links to other users' files
-                _stage(target, "old", target.read_bytes(), is_key=name.endswith(".key"))
+        _back_up(target, is_key=name.endswith(".key"))
         _replace_with_symlink(target, update / "current" / name)
     _replace_with_symlink(update / "current", update / "new")
 
@@ -168,18 +233,30 @@ def _finish_update(directory: Path) -> None:
         parents = set()
         for staged in map(_resolve, list(update.glob("new/*"))):
             target = staged.with_name(staged.name.removeprefix(".plumtree-new."))
-            kept = _version_of(target, current)
-            if _resolve(target) == kept:
-                if kept.exists():
-                    kept.replace(target)
-                else:
-                    target.unlink()
-            for version in ("old", "new", "link"):
-                _version_of(target, version).unlink(missing_ok=True)
+            if _resolve(target) == _version_of(target, current):
+                _move_into_place(target, current)
+            _remove_versions(target)
             parents.add(target.parent)
         for parent in filter(Path.exists, parents):
-            system.sync_directory(parent)
+            with _ignoring(errno.EACCES, *_UNSUPPORTED):
+                system.sync_directory(parent)
         shutil.rmtree(update)
+
+
+def _move_into_place(target: Path, version: str) -> None:
+    """Replace `target` with a version of it, or remove it if it has no such version."""
+    path = _version_of(target, version)
+    if os.path.lexists(path):
+        path.replace(target)
+    else:
+        target.unlink()
+
+
+def _remove_versions(target: Path) -> None:
+    for version in ("old", "new", "link"):
+        path = _version_of(target, version)
+        if os.path.lexists(path):  # a read-only mount reports EROFS even for a missing file
+            path.unlink()
 
 
 def _version_of(target: Path, version: str) -> Path:
@@ -200,6 +277,15 @@ def _replace_with_symlink(path: Path, destination: Path) -> None:
 
 def _resolve(path: Path) -> Path:
     return Path(os.path.realpath(path))  # Path.resolve raises RuntimeError for a loop
+
+
+@contextlib.contextmanager
+def _ignoring(*codes: int) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in codes:
+            raise
 
 
 @contextlib.contextmanager

@@ -66,7 +66,7 @@ class DevCa:
     (SPIFFE X509-SVID, section 4.2).
 
     Processes and threads that use one directory take turns. A key and its certificate are replaced
-    together, even if the process is killed, and keep their mode and owner.
+    together, and keep their mode and owner.
     """
 
     def __init__(

@@ -106,6 +106,16 @@ def test_crl_renewal_keeps_entries_and_lifetime(capsys):
     assert (crl.next_update_utc - crl.last_update_utc).days == 7
 
 
+def test_revoke_explains_how_to_revoke_a_replaced_certificate(capsys):
+    cli("a")
+    (OUT / "a-old.crt").write_bytes((OUT / "a.crt").read_bytes())
+    cli("renew a")
+    cli("revoke a")
+    assert "does not revoke earlier certificates" in capsys.readouterr().err
+    inspect = ["certs", "inspect", str(OUT / "a-old.crt")]
+    assert [run(inspect), cli("revoke a-old"), run(inspect)] == [0, 0, 1]
+
+
 def test_second_ca_in_the_files_is_kept_during_a_rotation():
     cli("a")
     cli("revoke")

@@ -7,6 +7,7 @@ import os
 import shutil
 import stat
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 from cryptography import x509
@@ -39,6 +40,27 @@ def ca(tmp_path):
     ca.issue("b")
     ca.revoke()
     return ca
+
+
+LIMITED_CALLS = {
+    "os.symlink": errno.EROFS,
+    "os.link": errno.ENOTSUP,
+    "os.chmod": errno.EPERM,
+    "os.utime": errno.EPERM,
+    "os.fchown": errno.ENOSYS,
+    "fcntl.flock": errno.ENOLCK,
+    "plumtree_quic.system.sync_directory": errno.EINVAL,
+}
+
+
+def disable(monkeypatch, *calls):
+    """Imitate a file system that lacks `calls`."""
+    for call in calls:
+
+        def fail(*_, code=LIMITED_CALLS[call], **__):
+            raise OSError(code, os.strerror(code))
+
+        monkeypatch.setattr(call, fail)
 
 
 def contents(directory):
@@ -115,7 +137,39 @@ def test_fault_at_any_step_changes_all_files_or_none(ca, tmp_path, monkeypatch, 
     assert step > 10
 
 
-def test_concurrent_commands_share_one_ca_and_lose_no_revocation(tmp_path):
+@pytest.mark.parametrize("fault", ["error", "interrupt"])
+@pytest.mark.parametrize("operation", ["issue", "renew"])
+def test_fault_without_links_rolls_back(ca, tmp_path, monkeypatch, operation, fault):
+    monkeypatch.setattr(os, "fsync", lambda descriptor: None)  # for speed
+    disable(monkeypatch, "os.symlink", "os.link")
+    before = contents(ca.directory)
+    expected = {"issue": 2, "renew": 4}[operation]
+    for step in itertools.count():
+        directory = shutil.copytree(ca.directory, tmp_path / str(step))
+        was_reached, succeeded = run_with_fault(operation, directory, fault, step)
+        after = contents(directory)
+        assert_pairs_match(after)
+        assert after.keys() >= before.keys()
+        assert len(after.items() - before.items()) in ({expected} if succeeded else {0, expected})
+        DevCa.open(directory).renew("a", "b")
+        assert list(directory.glob(".*")) == []
+        if not was_reached:
+            break
+    assert succeeded
+
+
+def test_stale_lock_without_flock_is_named(ca, monkeypatch):
+    monkeypatch.setattr(ca_directory, "LOCK_TIMEOUT_S", 0)
+    disable(monkeypatch, "fcntl.flock")
+    (ca.directory / ".plumtree-lock").mkdir()
+    with pytest.raises(CredentialsError, match=r"remove .*\.plumtree-lock"):
+        ca.revoke("a")
+
+
+@pytest.mark.parametrize("missing", ["none", *LIMITED_CALLS, "all"])
+def test_concurrent_commands_share_one_ca_and_lose_no_revocation(tmp_path, monkeypatch, missing):
+    disable(monkeypatch, *(call for call in LIMITED_CALLS if missing in (call, "all")))
+
     def work(name):
         ca = DevCa.open_or_create(tmp_path / "ca")
         ca.issue(name)
@@ -129,6 +183,7 @@ def test_concurrent_commands_share_one_ca_and_lose_no_revocation(tmp_path):
     files = contents(tmp_path / "ca")
     assert_pairs_match(files)
     assert len(x509.load_pem_x509_crl(files["ca.crl"])) == 6
+    assert list(tmp_path.rglob(".*")) == []
 
 
 def test_every_operation_waits_for_the_lock(ca, tmp_path, monkeypatch):
@@ -179,8 +234,11 @@ def test_unprivileged_renewal_fails_only_if_a_reader_would_lose_access(ca, monke
     def deny(*_):
         raise PermissionError(errno.EPERM, "Operation not permitted")
 
-    monkeypatch.setattr(os, "fchown", deny)
-    monkeypatch.setattr(os, "link", deny)
+    def fstat_in_another_group(descriptor):
+        return SimpleNamespace(st_uid=os.geteuid(), st_gid=os.fstat(descriptor).st_gid + 1)
+
+    calls = {"fchown": deny, "link": deny, "fstat": fstat_in_another_group}
+    monkeypatch.setattr(ca_directory, "os", SimpleNamespace(**vars(os) | calls))
     ca.renew("a")
     before = contents(ca.directory)
     (ca.directory / "a.key").chmod(0o640)
@@ -190,10 +248,12 @@ def test_unprivileged_renewal_fails_only_if_a_reader_would_lose_access(ca, monke
 
 
 @pytest.mark.parametrize("target", ["ca.key", "a.key", "c.crt", "c.key", "..", "missing/c.key"])
-def test_link_to_another_key_or_to_no_file_is_rejected(ca, target):
+def test_link_to_another_key_or_to_no_file_is_itself_replaced(ca, target):
     ca.issue("c").key_path.unlink()
     (ca.directory / "c.key").symlink_to(target)
     before = contents(ca.directory)
-    with pytest.raises(CredentialsError, match=r"c\.key .*; remove"):
-        ca.issue("c", force=True)
-    assert contents(ca.directory) == before
+    key_path = ca.issue("c", force=True).key_path
+    after = contents(ca.directory)
+    assert_pairs_match(after)
+    assert {name for name, _ in after.items() - before.items()} == {"c.crt", "c.key"}
+    assert key_path.lstat().st_mode == stat.S_IFREG | 0o600
