@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ echo "$0 $*" >>"$CALLS"
 case "$*" in
   "-m venv "*)
     mkdir -p "$3/bin" && cp "$0" "$3/bin/python" && cp "$0" "$3/bin/ruff"
+    echo "prompt = '$5'" >"$3/pyvenv.cfg"
     [ -z "$FAIL_VENV" ] && touch "$3/bin/pip" ;;
   "-m pip "*) [ -f "${{0%/*}}/pip" ] ;;
   "-c import sys"* | "-c import fcntl"* | -V*) ;;
@@ -94,10 +96,11 @@ def test_foreign_environment_is_left_alone(clone, tmp_path, name, command, kind)
     environment = clone / name
     package = add_package(environment)
     (environment / "installed-cli").touch()  # an earlier release installed into it
+    (environment / "pyvenv.cfg").write_text(f"command = python -m venv --clear {environment}\n")
     if kind == "without pip":
         shell(clone, f'FAIL_VENV=1 "$PYTHON" -m venv {name}')
     if kind == "linked":
-        (environment / "created-by-plumtree-quic").touch()  # by another clone
+        (environment / "pyvenv.cfg").write_text("prompt = 'plumtree-quic-scripts'\n")
         environment.symlink_to(environment.rename(tmp_path / "shared"))
     before = sorted(environment.rglob("*"))
     done = shell(clone, f"scripts/{command}")
@@ -125,15 +128,13 @@ def test_half_created_environment_is_rebuilt_around_a_nested_one(clone):
     assert package.exists()
 
 
-def test_broken_environments_of_an_earlier_release_are_rebuilt(clone):
-    packages = []
-    for environment in (clone / ".venv", clone / ".venv/newest"):
-        packages.append(add_package(environment))
-        (environment / "pyvenv.cfg").write_text(f"command = python -m venv --clear {environment}\n")
-    (clone / ".venv/installed-test").touch()
-    (clone / ".venv/newest.log").touch()
-    assert_runs(clone, "scripts/test --all")
-    assert not any(package.exists() for package in packages)
+def test_environment_that_the_user_created_over_ours_is_left_alone(clone):
+    shell(clone, "FAIL_VENV=1 scripts/mkcerts a")
+    shutil.rmtree(clone / ".venv/bin")
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", clone / ".venv"], check=True)
+    package = add_package(clone / ".venv")
+    assert "move it away" in shell(clone, "scripts/mkcerts a").stderr
+    assert package.exists()
 
 
 @pytest.mark.parametrize("command", ["scripts/demo", "scripts/mkcerts a"])
