@@ -110,6 +110,9 @@ class NodeStatus:
 
     def on_security_event(self, kind: str, fields: dict[str, object]) -> None:
         """Record the security events that indicate clock skew or a rejected publisher."""
+        if kind == "signature.refused" and fields["what"] == "forwarded bundle":
+            # A group's backlog can predate its signer's current certificate and clock by a day.
+            return
         clock_skew = self._delivery.clock_skew
         if kind == "signature.refused" and fields["reason"] == SignatureVerdict.TOO_NEW.value:
             signer = NodeId(str(fields.get("signer") or fields["peer"]))

@@ -189,6 +189,27 @@ async def test_only_faults_of_the_members_own_certificate_are_reported(
 
 
 @one_engine
+async def test_backlog_signed_with_a_replaced_certificate_does_not_affect_health(
+    tmp_path, monkeypatch, caplog
+):
+    monkeypatch.setattr("plumtree_quic.observe.rejected_signers.REPORT_AFTER_S", 0.0)
+    site = Site(tmp_path)
+    new = site.unrelated()
+    async with running(site.node("a", site.old), site.node("b", new)) as (a, b):
+        backlog = []
+        inside.driver(b).admission.on_bundle_copy = backlog.append
+        await assert_delivered(a, b.subscribe())
+        del site.leaves["a"]
+        await renew(site, a, b, new)
+        site.revoke(site.old)
+        reload(a, b)
+        now = asyncio.get_running_loop().time()
+        assert not inside.driver(b).trust.verify(a.id, backlog[0], a.id, now, SHORT_LIFE_S)
+        assert "what=forwarded bundle, reason=signing certificate revoked" in caplog.text
+        assert "keeps rejecting signatures" not in str(b.health().reasons)
+
+
+@one_engine
 @pytest.mark.parametrize("change", ["revocation", "new root"])
 async def test_joiner_gets_map_entries_that_were_signed_under_the_old_ca(tmp_path, change):
     site = Site(tmp_path)

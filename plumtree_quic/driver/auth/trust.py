@@ -6,7 +6,7 @@ import attrs
 
 from plumtree_quic.driver.auth.signing import AppData
 from plumtree_quic.errors import ConfigError, NotAllowed
-from plumtree_quic.ids import MemberKey, NodeId
+from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.security.cert_cache import SignatureVerdict
 from plumtree_quic.security.credentials import Credentials
@@ -95,7 +95,9 @@ class Trust:
     ) -> bool:
         """Return whether a forwarded bundle is authentic and allowed, and report it if not."""
         driver = self._driver
-        verdict = driver.keys.verifier.check_bundle(bundle, now, int(1000 * max_age_s))
+        verdict = SignatureVerdict.UNTRUSTED
+        if member_key(origin) == bundle.origin:
+            verdict = driver.keys.verifier.check_bundle(bundle, now, int(1000 * max_age_s))
         if verdict is not SignatureVerdict.GOOD:
             rejection = Rejection("forwarded bundle", verdict, bundle.key_id, bundle.instance)
             driver.penalties.on_signature_rejected(sender, rejection)

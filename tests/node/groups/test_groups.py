@@ -227,7 +227,7 @@ async def test_bad_reports_neither_skip_nor_forge_a_message(caplog):
                 ForwardedBundle(n.id, signer.chain, forged.raw) for n in (publisher, twin)
             )
             await send_report(twin, worker, pack_report(report_from(twin, worker, bundles=bundles)))
-            assert "what=forwarded bundle, reason=untrusted or wrong signer" in caplog.text
+            assert caplog.text.count("what=forwarded bundle, reason=untrusted or wrong signer") == 2
         sent = await publish(publisher, 10)
         worker.gate.set()
         await net.converged()
