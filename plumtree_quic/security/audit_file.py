@@ -32,10 +32,18 @@ def append(path: Path, line: bytes) -> None:
 
 def _rotate(descriptor: int, path: Path) -> None:
     # Processes may share the file. A second rotation would replace the backup with an empty file.
-    fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        raise
+    except OSError:
+        pass  # Some network file systems have no locks.
+    backup = path.with_name(path.name + ".1")
     with contextlib.suppress(FileNotFoundError):
         if os.path.samestat(os.fstat(descriptor), path.stat()):
-            path.replace(path.with_name(path.name + ".1"))
+            # Renaming a file onto a hard link to itself does nothing, so `append` would never end.
+            backup.unlink(missing_ok=True)
+            path.replace(backup)
 
 
 def _write_whole(descriptor: int, line: bytes) -> None:

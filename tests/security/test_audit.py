@@ -295,6 +295,27 @@ def test_rotation_by_another_process_is_not_repeated(tmp_path, monkeypatch):
     assert (backup.read_text(), path.read_text()) == ("history\n", "a\nnew\n")
 
 
+def test_backup_that_is_a_hard_link_to_the_log_is_rotated(tmp_path, monkeypatch):
+    monkeypatch.setattr(audit_file, "MAX_FILE_BYTES", 10)
+    path, backup = tmp_path / "log", tmp_path / "log.1"
+    path.write_text("history\n")
+    backup.hardlink_to(path)
+    audit_file.append(path, b"new\n")
+    assert (backup.read_text(), path.read_text()) == ("history\n", "new\n")
+
+
+def test_file_is_rotated_on_a_file_system_without_locks(tmp_path, monkeypatch):
+    def flock(*_):
+        raise OSError(errno.ENOLCK, "no locks available")
+
+    monkeypatch.setattr("fcntl.flock", flock)
+    monkeypatch.setattr(audit_file, "MAX_FILE_BYTES", 10)
+    path = tmp_path / "log"
+    path.write_text("history\n")
+    audit_file.append(path, b"new\n")
+    assert path.read_text() == "new\n"
+
+
 def test_pipe_without_a_reader_does_not_block(tmp_path):
     path = tmp_path / "log"
     log = audit(path)
