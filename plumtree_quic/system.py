@@ -314,11 +314,19 @@ def peak_rss_mb() -> float:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / (2**20 if _IS_MACOS else 2**10)
 
 
-def available_cores() -> float:
-    """Return how many cores this process can use, given its CPU affinity and cgroup quotas."""
+def cpu_limits() -> list[tuple[str, float]]:
+    """Return the name and cores of this process's CPU affinity, then of each cgroup quota.
+
+    Processes that share a limit get the same name for it, even in different containers.
+    """
+    machine = socket.gethostname()
     if not _IS_LINUX:
-        return os.cpu_count() or 1
-    limits: list[float] = [len(os.sched_getaffinity(0))]
+        return [(machine, os.cpu_count() or 1)]
+    with contextlib.suppress(OSError):
+        machine = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    cpus = os.sched_getaffinity(0)
+    mask = sum(1 << cpu for cpu in cpus)
+    limits: list[tuple[str, float]] = [(f"{machine} cpus {mask:x}", len(cpus))]
     # Each entry has the files that hold a quota and its period: cgroup v1 in a container, then v2.
     candidates = [[_CGROUP_ROOT / f"cpu/cpu.cfs_{name}_us" for name in ("quota", "period")]]
     with contextlib.suppress(OSError):
@@ -328,8 +336,8 @@ def available_cores() -> float:
         with contextlib.suppress(OSError, ValueError):  # without a quota, v2 has "max" and v1 -1
             quota, period = map(int, " ".join(file.read_text() for file in files).split())
             if quota > 0:
-                limits.append(quota / period)
-    return min(limits)
+                limits.append((f"{machine} cgroup {files[0].stat().st_ino}", quota / period))
+    return limits
 
 
 def memory_map() -> str:

@@ -17,7 +17,7 @@ plumtree-quic certs renew --crl""",
 plumtree-quic certs revoke --out certs/dev b""",
     "cluster": """\
 plumtree-quic cluster --nodes 8 --messages 50000 --size 100
-plumtree-quic cluster --rate 300 --kill 1 --restart""",
+plumtree-quic cluster --rate 300 --duration 10 --kill 1 --plot crash.png""",
     "cluster-member": """\
 plumtree-quic cluster-member --nodes 3 --listen 10.0.0.5:7946 \\
   --seed 10.0.0.6:7946

@@ -69,7 +69,7 @@ def members(folder, *options, environs=None, **own_options):
         yield processes
 
 
-def report(*, delivered=1000, sending_s=9.99, end_s=10.0, lag_s=0.0, host=(), setup=(), **changes):
+def report(*, delivered=1000, sending_s=9.99, end_s=10.0, lag_s=0.0, setup=(), **changes):
     """Return the report of a node that sent 1,000 messages from time 100, and expected as many."""
     return {
         "due": 1000,
@@ -94,7 +94,8 @@ def report(*, delivered=1000, sending_s=9.99, end_s=10.0, lag_s=0.0, host=(), se
         "cpu_s": 1.0,
         "cpu_startup_s": 1.0,
         "rss_mb": 50.0,
-        "host": {"name": "a", "cores": 2, "busy_cores": 0.1, **dict(host)},
+        "cpu_limits": [("a", 2)],
+        "busy_cores": 0.1,
         "setup": {
             "version": "0.5.0",
             "python": "3.11.7",

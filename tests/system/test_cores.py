@@ -25,4 +25,4 @@ def test_lower_of_affinity_and_quota_counts(files, cores, tmp_path, monkeypatch)
         (tmp_path / name).write_text(text)
     monkeypatch.setattr(system, "_CGROUP_ROOT", tmp_path)
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {0, 1, 2, 3})
-    assert system.available_cores() == cores
+    assert min(dict(system.cpu_limits()).values()) == cores

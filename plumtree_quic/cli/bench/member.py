@@ -9,7 +9,7 @@ import json
 import tempfile
 import time
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 import attrs
 import click
@@ -93,6 +93,7 @@ class _Member:
         )
         self._node = self._participant.node
         self._rendezvous.node = self._node
+        self._rendezvous.post("options", {"nodes": nodes, **attrs.asdict(workload)})
         self._members: list[NodeId] = []
         self._publishers: list[NodeId] = []
         self._last_seqs: dict[str, int] = {}
@@ -110,7 +111,8 @@ class _Member:
                 f"{node.id} listens on {node.address} and is waiting for {self._nodes} members"
             )
             await self._form_cluster()
-            measuring = self._participant.run(self._measure())
+            has_older_member = await self._compare_options()
+            measuring = self._participant.run(self._measure(has_older_member))
             reports = await supervise(measuring, self._rendezvous.watch())
             await self._rendezvous.finish()
         click.echo(json.dumps(reports[node.id]))
@@ -119,7 +121,7 @@ class _Member:
     async def _form_cluster(self) -> None:
         join_task = asyncio.create_task(self._join())
         try:
-            await self._participant.converge(self._nodes)
+            await supervise(self._participant.converge(self._nodes), self._print_members())
         finally:
             join_task.cancel()
         self._members = self._rendezvous.fix_members()
@@ -131,6 +133,14 @@ class _Member:
         self._publishers = self._members[: self._workload.publishers]
         self._last_seqs = dict.fromkeys(self._publishers, 0)
 
+    async def _print_members(self) -> NoReturn:
+        printed = 1
+        while True:
+            await asyncio.sleep(1.0)
+            if (count := self._node.peer_count() + 1) != printed:
+                printed = count
+                _print_status(f"{count} of {self._nodes} members are present")
+
     async def _join(self) -> None:
         while True:
             try:
@@ -140,10 +150,11 @@ class _Member:
             else:
                 return
 
-    async def _measure(self) -> dict[str, Any]:
+    async def _measure(self, has_older_member: bool) -> dict[str, Any]:
         rendezvous = self._rendezvous
         participant = self._participant
-        has_older_member = await self._compare_options()
+        if not self._workload.requests:
+            participant.check_policy(self._publishers)
         startup_s = time.monotonic() - self._started_at
         clocks = {peer: await rendezvous.measure_clock(peer) for peer in self._publishers}
         participant.clock_offsets_ns = {peer: clock.ahead_ns for peer, clock in clocks.items()}
@@ -155,10 +166,13 @@ class _Member:
         start_at = await self._wait_for_start(has_older_member)
         _print_status(f"All nodes connected: {self._nodes} members joined after {startup_s:.1f} s")
         participant.reset_cpu_time()
-        if missing := await self._send_and_receive("sent", self._workload, start_at):
-            _print_status(f"warning: {missing} messages did not arrive")
+        await self._send_and_receive("sent", self._workload, start_at)
+        tally = participant.tally
+        if missing := tally.expected - tally.delivered:
+            noun = "replies" if self._workload.requests else "messages"
+            _print_status(f"warning: {missing} {noun} did not arrive")
         # A node keeps sending and relaying until the others have everything.
-        await rendezvous.exchange("received")
+        await rendezvous.barrier("received")
         figures = participant.report()
         # Measure the clock offsets again, to bound their drift.
         error_ns = 0
@@ -166,7 +180,6 @@ class _Member:
             after = await rendezvous.measure_clock(peer)
             drift_ns = abs(before.ahead_ns - after.ahead_ns)
             error_ns = max(error_ns, before.error_ns + after.error_ns + drift_ns)
-        tally = participant.tally
         report = {
             "event": "member",  # `cluster --merge` looks for lines that start with this
             "node_id": self._node.id,
@@ -186,8 +199,8 @@ class _Member:
     async def _compare_options(self) -> bool:
         """Raise if another member has other options. Return whether any is from before 0.5.0."""
         workload = self._workload
-        ours = attrs.asdict(workload)
-        options = await self._rendezvous.exchange("options", ours)
+        options = await self._rendezvous.collect("options", self._members)
+        ours = options[self._node.id]
         for peer, theirs in options.items():
             if theirs is None:
                 if self._plots or Workload(**workload.released_fields()) != workload:
@@ -196,14 +209,16 @@ class _Member:
                         "and --requests: upgrade it"
                     )
             elif names := [f"--{name}" for name in ours if theirs.get(name) != ours[name]]:
-                await self._rendezvous.finish()  # so that every member gives this reason
+                # Let the others find the reason too, unless they are still waiting for members.
+                if all(each and each["nodes"] == self._nodes for each in options.values()):
+                    await self._rendezvous.finish()
                 raise ConfigError(f"{peer} has other values for {', '.join(names)}: use the same")
         return None in options.values()
 
     async def _warm_up(self) -> None:
         for number, workload in enumerate(self._workload.warmup()):
             self._participant.begin_round(self._last_seqs)
-            await self._rendezvous.exchange(f"ready{number}")
+            await self._rendezvous.barrier(f"ready{number}")
             if await self._send_and_receive(f"sent{number}", workload, time.monotonic()):
                 reasons = "; ".join(self._node.health().reasons) or "check the policies"
                 raise PlumtreeError(f"{self._node.id} did not receive the warm-up: {reasons}")

@@ -1,8 +1,11 @@
 """Finds and checks the reports in the output of `cluster-member`, for `cluster --merge`."""
 
 import json
-from collections.abc import Iterable, Mapping
+import math
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
+
+import attrs
 
 from plumtree_quic.cli.bench.results import aggregate
 from plumtree_quic.cli.bench.workload import Workload
@@ -56,6 +59,7 @@ def aggregate_members(reports: Mapping[str, dict[str, Any]]) -> dict[str, Any]:
         )
     if len({report["run_id"] for report in reports.values() if "run_id" in report}) > 1:
         raise ConfigError("the reports come from different runs: use a single run")
+    _check_consistency(reports.values(), workload.publishers)
     result = aggregate(workload, first["nodes"], [*reports.values()])
     result["clock_error_ms"] = max(float(each["clock_error_ms"]) for each in reports.values())
     result["startup_s"] = max(report["startup_s"] for report in reports.values())
@@ -64,4 +68,18 @@ def aggregate_members(reports: Mapping[str, dict[str, Any]]) -> dict[str, Any]:
 
 def _workload_of(report: Mapping[str, Any]) -> Workload:
     # "run" has only the fields that every release can read.
-    return Workload(**report.get("workload", {}) | report["run"])
+    workload = Workload(**report.get("workload", {}) | report["run"])
+    # Older members report `--rate inf` as it was given.
+    return workload if math.isfinite(workload.rate or 0) else attrs.evolve(workload, rate=None)
+
+
+def _check_consistency(reports: Collection[Mapping[str, Any]], publishers: int) -> None:
+    for report in reports:
+        if sum(report["latencies"].values()) != report["delivered"]:
+            raise ValueError("its latencies do not match its deliveries")
+        for key, value in report.items():
+            if isinstance(value, int | float) and not math.isfinite(value):
+                raise ValueError(f"{key} is {value}")
+    # Reports from before 0.5.0 do not say who published.
+    if sum(report.get("sent", {}) is not None for report in reports) < publishers:
+        raise ValueError("a publisher's figures are missing")

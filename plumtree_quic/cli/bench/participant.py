@@ -7,10 +7,9 @@ nodes call `begin_round`, the publishers call `send`, and all wait until their `
 import asyncio
 import gc
 import platform
-import socket
 import time
 from collections import Counter
-from collections.abc import Coroutine, Mapping
+from collections.abc import Coroutine, Iterable, Mapping
 from typing import Any, NoReturn, TypeVar
 
 import attrs
@@ -22,7 +21,8 @@ from plumtree_quic.cli.bench.sender import KillHook, Sender
 from plumtree_quic.cli.bench.tally import STALL_TIMEOUT_S, Sent, Tally
 from plumtree_quic.cli.bench.workload import HANDLER, PRIVATE_TOPIC, Workload
 from plumtree_quic.config import PROTOCOL_PATHS, PlumtreeConfig, Settings
-from plumtree_quic.errors import PlumtreeError
+from plumtree_quic.errors import ConfigError, PlumtreeError
+from plumtree_quic.ids import NodeId
 from plumtree_quic.node import Delegate, Node
 from plumtree_quic.node.node import lifecycle_of
 from plumtree_quic.node.rpc.jobs import Request
@@ -166,12 +166,23 @@ class Participant:
         return {"count": sent["count"], "last_seq": self._last_seq}
 
     async def _watch_sender(self, sender: Sender, timeout_s: float) -> NoReturn:
-        count = -1
-        while sender.count > count:
+        blocked_s = 0
+        while blocked_s < timeout_s:
             count = sender.count
-            await asyncio.sleep(timeout_s)
+            await asyncio.sleep(1)
+            blocked_s = blocked_s + 1 if sender.count == count else 0
         reasons = "; ".join((f"blocked for {timeout_s:.0f} s", *self.node.health().reasons))
         raise PlumtreeError(f"{self.node.id} cannot publish: {reasons}")
+
+    def check_policy(self, publishers: Iterable[NodeId]) -> None:
+        """Raise ConfigError if this node would never deliver a publisher's broadcasts."""
+        node_id = self.node.id
+        policy = lifecycle_of(self.node).running().driver.policy
+        for origin in set(publishers) - {node_id}:
+            if not policy.may_publish(origin, [self._topic]):
+                raise ConfigError(f"{policy.name} must allow {origin} to publish {self._topic!r}")
+            if self.is_private() and not policy.may_read(node_id, self._topic):
+                raise ConfigError(f"{policy.name} must allow {node_id} to read {self._topic!r}")
 
     def is_private(self) -> bool:
         """Whether the node's policy encrypts the benchmark's topic."""
@@ -189,11 +200,8 @@ class Participant:
             "cpu_startup_s": self.startup_cpu_s,
             "rss_mb": system.peak_rss_mb(),
             "store_in_ram": self._store_path is not None and system.is_in_ram(self._store_path),
-            "host": {
-                "name": socket.gethostname(),
-                "cores": system.available_cores(),
-                "busy_cores": busy_cores,
-            },
+            "cpu_limits": system.cpu_limits(),
+            "busy_cores": busy_cores,
             "setup": {
                 "version": plumtree_quic.__version__,
                 "python": platform.python_version(),

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from plumtree_quic import system
 from plumtree_quic.cli.bench.summary import describe_figures, describe_setup
-from plumtree_quic.errors import ConfigError, escape
+from plumtree_quic.errors import ConfigError, PlumtreeError, escape
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -61,7 +61,10 @@ def draw(result: Mapping[str, Any], filename: str) -> None:
     ]
     figure.suptitle(_wrap(caption), fontsize=9, parse_math=False)
     figure.supxlabel(_wrap(result["warnings"]), fontsize=9, color=_RED, parse_math=False)
-    figure.savefig(filename, dpi=110)
+    try:
+        figure.savefig(filename, dpi=110)
+    except OSError as error:
+        raise PlumtreeError(f"cannot write --plot {filename}: {error.strerror}")
 
 
 def _wrap(paragraphs: Sequence[str]) -> str:

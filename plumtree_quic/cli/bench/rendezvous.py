@@ -76,8 +76,9 @@ class Rendezvous(Delegate):
         raise self._departure_error()
 
     def _departure_error(self) -> PlumtreeError:
-        # Include suspects: a member that has left may just have been the first to see one fail.
-        names = ", ".join(self._members_not_in((MemberState.ALIVE,)))
+        # A member that has left may just have been the first to see another one fail.
+        failed = self._members_not_in((MemberState.ALIVE, MemberState.LEFT))
+        names = ", ".join(failed or self._members_not_in(_LIVE_STATES))
         return PlumtreeError(f"{names} stopped before the run finished")
 
     def post(self, step: str, value: object = None) -> None:
@@ -88,10 +89,10 @@ class Rendezvous(Delegate):
         """Wait until `peers` reach `step`, and return their values: None for an older release."""
         return {peer: await self._fetch(peer, step) for peer in peers}
 
-    async def exchange(self, step: str, value: object = None) -> dict[str, Any]:
-        """Post a value, and collect those of all members."""
-        self.post(step, value)
-        return await self.collect(step, sorted(self._epochs))
+    async def barrier(self, step: str) -> None:
+        """Wait until all members have reached `step`."""
+        self.post(step)
+        await self.collect(step, self._epochs)
 
     async def finish(self) -> None:
         """Wait until no other member needs this one."""

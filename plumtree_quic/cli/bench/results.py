@@ -45,10 +45,11 @@ def aggregate(
     """
     is_current = all("setup" in report for report in reports)
     senders = [report["sent"] for report in reports if report.get("sent")]
+    receivers = [report for report in reports if report["delivered"]]
     start_at = min((sender["start_at"] for sender in senders), default=0.0)
     sending_s = max((sender["last_at"] - start_at for sender in senders), default=0.0)
     if is_current:
-        ends = [report["last_at"] - start_at for report in reports if report["delivered"]]
+        ends = [report["last_at"] - start_at for report in receivers]
         elapsed_s = max(workload.scheduled_s, sending_s, 1e-9, *ends)
     else:
         elapsed_s = max(1e-9, *(report["elapsed_s"] for report in reports))
@@ -62,8 +63,9 @@ def aggregate(
         latencies.update({int(key): count for key, count in report["latencies"].items()})
     max_latency_s = max(report["latency_max_s"] for report in reports)
     errors: Counter[str] = sum((Counter(sender["errors"]) for sender in senders), Counter())
-    # The fastest delivery shows how much of the run's tail is the network rather than a backlog.
-    busy_s = max(sending_s, elapsed_s - percentile_ms(latencies, 0, max_latency_s) / 1000)
+    # The first deliveries show how much of the run's tail is normal latency rather than a backlog.
+    first_bins = [min(each["timeline"]["bins"]) for each in receivers if is_current]
+    busy_s = max(sending_s, elapsed_s - max((max_s for *_, max_s in first_bins), default=0.0))
     completed = messages - errors.total()
     result = {
         "nodes": nodes,
@@ -98,17 +100,17 @@ def aggregate(
             {
                 "event": event.kind,
                 "node": event.node,
-                "at_s": round(event.at - start_at, 4),
+                "at_s": round(max(0.0, event.at - start_at), 4),
                 "publishing_ended": event.at - start_at > sending_s,
             }
             for event in events
         ],
         **_setup([report["setup"] for report in reports] if is_current else []),
     }
-    min_bin_s = elapsed_s * max(1 / _TIMELINE_BINS, min(0.1, _MIN_MESSAGES_PER_BIN / messages))
+    bins = min(_TIMELINE_BINS, max(messages / _MIN_MESSAGES_PER_BIN, math.sqrt(messages)))
     curves = {
         "percentiles": _percentile_curve(latencies, max_latency_s),
-        "timeline": _time_curve(reports, start_at, min_bin_s) if is_current else [],
+        "timeline": _time_curve(reports, start_at, elapsed_s / bins) if is_current else [],
     }
     return result | {"warnings": _warnings(result, reports), "curves": curves}
 
@@ -138,17 +140,23 @@ def _rates(workload: Workload, completed: int, busy_s: float, senders: Reports) 
 
 
 def _utilization(reports: Reports, other_busy_cores: float) -> dict[str, Any]:
-    """Return the cores of all hosts, and the share that the nodes used on the busiest one."""
-    cores: defaultdict[str, float] = defaultdict(int)
-    busy: defaultdict[str, float] = defaultdict(lambda: other_busy_cores)
-    for host in (report["host"] for report in reports):
-        cores[host["name"]] = max(cores[host["name"]], host["cores"])
-        busy[host["name"]] += host["busy_cores"]
-    if not cores:
+    """Return the usable cores, and the share that the nodes used of their busiest CPU limit."""
+    if not reports:
         return dict.fromkeys(("cores", "cpu_utilization", "cpu_saturated"))
+    cores: dict[str, float] = {}
+    busy: defaultdict[str, float] = defaultdict(lambda: other_busy_cores)
+    # For each set of CPUs, the tightest limits of the nodes that run on it.
+    tightest: defaultdict[str, dict[str, float]] = defaultdict(dict)
+    for report in reports:
+        limits = report["cpu_limits"]
+        cores.update(limits)
+        for name, _ in limits:
+            busy[name] += report["busy_cores"]
+        cpus, _ = limits[0]
+        tightest[cpus].update([min(limits, key=lambda limit: limit[1])])
     utilization = max(busy[name] / cores[name] for name in cores)
     return {
-        "cores": sum(cores.values()),
+        "cores": sum(min(cores[cpus], sum(each.values())) for cpus, each in tightest.items()),
         "cpu_utilization": round(min(1.0, utilization), 3),
         "cpu_saturated": utilization >= _SATURATION,
     }
@@ -182,7 +190,7 @@ def _warnings(result: Mapping[str, Any], reports: Reports) -> list[str]:
     if result["rate_missed"]:
         warnings.append(
             f"The offered rate was missed: the run fell {result['behind_schedule_s']:.3f} s behind "
-            "its schedule. Latency includes that delay."
+            "its schedule."
         )
     if result["cpu_saturated"]:
         warnings.append(
@@ -223,12 +231,14 @@ def _time_curve(reports: Reports, start_at: float, min_bin_s: float) -> list[tup
     """Return rows of time, deliveries per second, and the mean and maximum latency in ms."""
     timeline = Timeline.merge((report["timeline"] for report in reports), min_bin_s)
     # Empty bins at the edges of each gap make an outage visible.
-    indexes = {index + step for index in timeline.bins for step in (-1, 0, 1)}
+    indexes = sorted({index + step for index in timeline.bins for step in (-1, 0, 1)})[1:-1]
     rows: list[tuple[float, ...]] = []
-    for index in sorted(indexes)[1:-1]:
+    for index in indexes:
         at_s = (index + 0.5) * timeline.width_s - start_at
         if each := timeline.bins.get(index):
-            rate = each.count / timeline.width_s
+            # The run covers only part of its first and last bins, which would look like dips.
+            is_partial = index in (indexes[0], indexes[-1]) and len(indexes) > 10
+            rate = math.nan if is_partial else each.count / timeline.width_s
             rows.append((at_s, rate, each.total_s / each.count * 1000, each.max_s * 1000))
         else:
             rows.append((at_s, 0.0, math.nan, math.nan))

@@ -140,6 +140,7 @@ class Sender:
                 self._tally.record(due_ns)
                 return
         self._errors[reason] += 1
+        self._tally.last_delivery_at = time.monotonic()  # the run lasted until this failure
 
     def report(self) -> dict[str, Any]:
         """Return what was sent and when, as JSON data."""

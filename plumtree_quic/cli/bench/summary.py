@@ -40,7 +40,9 @@ def describe_setup(result: Mapping[str, Any]) -> dict[str, str]:
     text = {key: _format_value(value) for key, value in result.items()}
     traits = [f"{result['messages']:,} of {result['size_bytes']:,} bytes each"]
     labels = {"payload_sha256": "from a sample", "private": "private", "store": "stored on disk"}
-    traits += [label for key, label in labels.items() if result[key]]
+    for key, label in labels.items():
+        if result[key]:
+            traits.append(f"{label} on some nodes" if isinstance(result[key], list) else label)
     role = "calling" if result["requests"] else "publishing"
     rows = {
         "Nodes": f"{result['nodes']} ({result['publishers']} {role})",

@@ -59,6 +59,9 @@ def test_inconsistent_reports_are_not_merged(outputs):
     assert other != reports[2]
     with pytest.raises(ConfigError, match="different options"):
         merge_reports([*reports[:2], other])
+    for damage in ({"latencies": {}}, {"sent": None}, {"cpu_s": float("nan")}, {"rss_mb": 10**400}):
+        with pytest.raises(ConfigError, match="malformed"):
+            merge_reports([json.dumps(json.loads(reports[0]) | damage), *reports[1:]])
     with pytest.raises(ConfigError, match="different runs"):
         merge_reports([*reports[:2], reports[2].replace('"run_id": ', '"run_id": 1')])
 
@@ -96,15 +99,19 @@ def test_members_with_different_options_do_not_start(tmp_path):
     with members(tmp_path, a=["--size=100"], b=[]) as started:
         for each in started:
             assert "has other values for --size" in finished(each, code=2)[1]
+    with members(tmp_path, a=[], b=["--nodes=3"]) as (a, _):
+        assert "has other values for --nodes" in finished(a, code=2)[1]
 
 
 @pytest.mark.slow
 def test_member_that_cannot_publish_ends_the_run_everywhere(tmp_path):
     rules = 'allow = [{identities = ["/node/*"], may = ["join", "relay"]}]'
     (tmp_path / "policy.toml").write_text(rules)
-    with members(tmp_path, "--policy=policy.toml", a=(), b=()) as (a, b):
+    with members(tmp_path, a=["--policy=policy.toml"], b=()) as (a, b):
         assert "node/a cannot publish" in finished(a, code=1)[1]
         assert "node/a stopped before the run finished" in finished(b, code=1)[1]
+    with members(tmp_path, a=(), b=["--policy=policy.toml"]) as (_, b):
+        assert "must allow spiffe://dev/node/a to publish" in finished(b, code=2)[1]
     with members(tmp_path, "--policy=policy.toml", "--private", "--nodes=2", a=()) as (a,):
         assert "private_topics" in finished(a, code=2)[1]
 

@@ -1,6 +1,5 @@
 """The arithmetic of a benchmark's result, its warnings and its plot."""
 
-import math
 from collections import Counter
 
 import attrs
@@ -9,6 +8,7 @@ import pytest
 from plumtree_quic.cli.bench.latency import Timeline, latency_bucket, percentile_ms
 from plumtree_quic.cli.bench.plot import draw
 from plumtree_quic.cli.bench.results import Event, aggregate
+from plumtree_quic.cli.bench.summary import describe_setup
 from plumtree_quic.cli.bench.workload import Workload
 from tests.rigs.bench import report
 
@@ -36,17 +36,23 @@ def test_missed_rate_is_reported(changes, achieved, behind_s):
     assert "rate was missed" in result["warnings"][0]
 
 
-def test_long_network_path_is_not_a_missed_rate():
-    distant = report(end_s=11, latencies={latency_bucket(1): 1000}, latency_max_s=1)
-    assert not aggregate(PACED, 2, [distant])["rate_missed"]
+def test_one_distant_node_is_not_a_missed_rate():
+    distant = report(end_s=11, timeline={"width_s": 0.1, "bins": [[101.05, 10, 10, 1]]})
+    assert not aggregate(PACED, 3, [report(), distant])["rate_missed"]
 
 
 @pytest.mark.parametrize(
-    ("hosts", "other_cpu_s", "cores", "utilization"),
-    [("aa", 0, 2, 0.9), ("ab", 0, 4, 0.45), ("a", 9, 2, 0.9)],
+    ("limits", "other_cpu_s", "cores", "utilization"),
+    [
+        pytest.param([{"a": 2}, {"a": 2}], 0, 2, 0.9, id="one machine"),
+        pytest.param([{"a": 2}, {"b": 2}], 0, 4, 0.45, id="two machines"),
+        pytest.param([{"a": 2}], 9, 2, 0.9, id="restarted node"),
+        pytest.param([{"a": 8, "x": 1}, {"a": 8, "y": 1}], 0, 2, 0.9, id="throttled pods"),
+        pytest.param([{"a": 2, "x": 1.5}, {"a": 2, "y": 1.5}], 0, 2, 0.9, id="crowded pods"),
+    ],
 )
-def test_saturation_is_judged_per_host(hosts, other_cpu_s, cores, utilization):
-    reports = [report(host={"name": name, "busy_cores": 0.9}) for name in hosts]
+def test_saturation_is_judged_by_the_busiest_limit(limits, other_cpu_s, cores, utilization):
+    reports = [report(cpu_limits=list(each.items()), busy_cores=0.9) for each in limits]
     result = aggregate(PACED, 2, reports, other_cpu_s=other_cpu_s)
     assert (result["cores"], result["cpu_utilization"]) == (cores, utilization)
     assert result["cpu_saturated"] == ("scheduler" in str(result["warnings"])) == (cores == 2)
@@ -70,11 +76,12 @@ def test_repeated_sample_warns_only_if_it_is_compressed():
 
 
 def test_setups_that_differ_are_all_listed():
-    other = report(setup={"engines": ["aioquic", "qh3"], "settings": {"zone": "b"}})
+    other = report(setup={"engines": ["aioquic", "qh3"], "settings": {"zone": "b"}, "store": True})
     result = aggregate(PACED, 2, [report(setup={"settings": {"zone": "a"}}), other])
     assert result["engine"] == ["aioquic", "qh3"]
     assert result["settings"] == {"zone": ["a", "b"]}
     assert result["preset"] == "lan"
+    assert describe_setup(result)["Messages"].endswith("stored on disk on some nodes")
 
 
 def test_percentiles_resolve_the_tail():
@@ -97,7 +104,7 @@ def test_timeline_stays_small_and_shows_an_outage():
     assert len(timeline.bins) <= 200
     rows = aggregate(PACED, 2, [report(timeline=timeline.report())])["curves"]["timeline"]
     assert [round(row[0], 2) for row in rows if row[1] == 0] == [4.05, 5.95]
-    assert {(round(row[1]), round(row[2])) for row in rows if not math.isnan(row[2])} == {(1000, 2)}
+    assert {(round(row[1]), round(row[2])) for row in rows if row[1] > 0} == {(1000, 2)}
 
 
 def test_run_without_a_delivery_can_be_plotted(tmp_path):
