@@ -81,9 +81,13 @@ def _acquire(directory: Path, stack: contextlib.ExitStack) -> None:
     # Unlike a lock file, this works in a read-only directory and cannot go stale.
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     stack.callback(os.close, descriptor)
-    with _ignoring(*_UNSUPPORTED):
+    try:
         flags = fcntl.LOCK_EX | fcntl.LOCK_NB
         _wait_for_lock(lambda: fcntl.flock(descriptor, flags), directory, hint="stop it")
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED:
+            raise
+    else:
         # Closing would not release the lock if another thread has forked meanwhile.
         stack.callback(fcntl.flock, descriptor, fcntl.LOCK_UN)
         return
