@@ -352,7 +352,9 @@ def _validate(
 
 
 def _print_rejection(step: Step, alert: int, reason: str) -> None:
-    _print_field("check", f"REJECTED at step {step}, {step.description} (TLS alert {alert})")
+    _print_field(
+        "check", f"REJECTED at step {step}, expected: {step.description} (TLS alert {alert})"
+    )
     _print_field("", reason)
 
 
