@@ -13,6 +13,7 @@ from plumtree_quic.admin.metrics import render
 from plumtree_quic.cli.main import run
 from plumtree_quic.cli.top import _format_expiry
 from plumtree_quic.node.expiry import WEEK_S, ExpiryWarnings, ca_expiries, crl_expiries
+from tests.rigs.effects import shows_effect_of
 from tests.rigs.nodes import RecordingDelegate, node, quic
 from tests.rigs.pki import Pki, crl, utc
 from tests.rigs.waiting import until
@@ -159,6 +160,7 @@ def test_each_crl_is_logged_when_overdue_and_a_day_and_an_hour_ahead(load):
         ("open", -1, 0, "degraded", "warning"),
     ],
 )
+@shows_effect_of("health.crl_degraded")
 def test_health_metrics_and_config_check_agree(
     load, tmp_path, monkeypatch, capsys, mode, left, limit_s, status, verdict
 ):

@@ -19,7 +19,7 @@ from plumtree_quic.observe.callback_health import SATURATED_S
 from tests.rigs.virtual_time import run
 
 CALLER = NodeId("spiffe://test/node/a")
-ALLOW_ALL = SimpleNamespace(reject_reason=lambda _peer, _name: None)
+ALLOW_ALL = SimpleNamespace(reject_reason=lambda _peer, _name: None, report_denied=lambda *_: None)
 
 
 class FakeTransport:
