@@ -44,6 +44,7 @@ from plumtree_quic.client.protocol.frames import LARGE_FRAME_BYTES, SOCKET_NAME,
 from plumtree_quic.concurrency.paths import absolute_path
 from plumtree_quic.errors import UNKNOWN_OP, ConfigError, MessageTooLarge, PlumtreeError
 from plumtree_quic.node import Gap, Message, Node, OrderedSubscription, Subscription
+from plumtree_quic.node.application import ApplicationStatus
 from plumtree_quic.node.node import (
     lifecycle_of,
 )
@@ -362,7 +363,7 @@ def _reload(node: Node) -> dict[str, Any]:
         "cas": _trusted_cas(node),
     }
     if policy := lifecycle.describe_policy():
-        warnings = lifecycle.running().driver.policy.warnings
+        warnings = ApplicationStatus(node).policy().warnings
         response["policy"] = policy | {"reloaded": "policy" in changed, "warnings": warnings}
     return response
 
