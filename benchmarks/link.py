@@ -39,7 +39,7 @@ from plumtree_quic.net.interface import FrameReceived, LinkUp
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.net.udp import UdpSocket
 from plumtree_quic.security.certs import DevCa
-from plumtree_quic.security.credentials import QuicConfig
+from plumtree_quic.security.pki.credentials import QuicConfig
 from plumtree_quic.wire import build_bundle, build_record
 from tests.rigs.delegates import endpoint_delegate
 

@@ -20,7 +20,7 @@ from benchmarks.cleanup import clean_exit
 from plumtree_quic.ids import member_key
 from plumtree_quic.security.cert_cache import CertificateCache, SignatureVerdict
 from plumtree_quic.security.certs import DevCa
-from plumtree_quic.security.credentials import QuicConfig
+from plumtree_quic.security.pki.credentials import QuicConfig
 from plumtree_quic.security.signatures import SignatureKind, Signer, signing_context, verify
 from plumtree_quic.wire import build_bundle, parse_bundle
 

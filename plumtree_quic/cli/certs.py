@@ -1,6 +1,6 @@
 """`plumtree-quic certs`: manages a development CA, and inspects certificates.
 
-The CA is in security/certs.py and the validation rules are in security/identity.py.
+The CA is in security/certs.py and the validation rules are in security/pki/identity.py.
 """
 
 import datetime
@@ -28,22 +28,22 @@ from plumtree_quic.security.certs import (
     Issued,
     check_name,
 )
-from plumtree_quic.security.credentials import (
+from plumtree_quic.security.pki.credentials import (
     chain_size_problem,
     intermediates_to_send,
     load_anchors,
     load_certificates,
     read_file,
 )
-from plumtree_quic.security.crl import read_crls
-from plumtree_quic.security.diagnostics import (
+from plumtree_quic.security.pki.crl import read_crls
+from plumtree_quic.security.pki.diagnostics import (
     REISSUE_HINT,
     describe_key,
     explain,
     extension_of,
     uris_of,
 )
-from plumtree_quic.security.identity import (
+from plumtree_quic.security.pki.identity import (
     Alert,
     CheckFailed,
     Step,
@@ -53,9 +53,9 @@ from plumtree_quic.security.identity import (
     parse_identity,
     public_key_of,
 )
+from plumtree_quic.security.pki.renewed_cas import first_to_expire
+from plumtree_quic.security.pki.revocation import Revocation
 from plumtree_quic.security.policy import spki_sha256_of
-from plumtree_quic.security.renewed_cas import first_to_expire
-from plumtree_quic.security.revocation import Revocation
 
 # Options that `certs` and its subcommands share.
 _out_option = partial(

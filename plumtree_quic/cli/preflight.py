@@ -61,10 +61,15 @@ from plumtree_quic.node.instance import bind_first_free, is_address_in_use
 from plumtree_quic.node.state_dir import read_epoch
 from plumtree_quic.node.state_dir_permissions import writable_by_others
 from plumtree_quic.security.audit import AuditLog
-from plumtree_quic.security.ca_versions import last_version
-from plumtree_quic.security.cert_fields import attributes_of, parse_issuer
-from plumtree_quic.security.credentials import Credentials, ExposedKey, OversizedChain, QuicConfig
-from plumtree_quic.security.identity import OWN_IDENTITY
+from plumtree_quic.security.pki.ca_versions import last_version
+from plumtree_quic.security.pki.cert_fields import attributes_of, parse_issuer
+from plumtree_quic.security.pki.credentials import (
+    Credentials,
+    ExposedKey,
+    OversizedChain,
+    QuicConfig,
+)
+from plumtree_quic.security.pki.identity import OWN_IDENTITY
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.policy_file import MAX_POLICY_BYTES
 from plumtree_quic.store.factory import STORE_FILE

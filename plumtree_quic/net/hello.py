@@ -14,7 +14,7 @@ from plumtree_quic.net.interface import EndpointDelegate
 from plumtree_quic.net.link import CloseCode, Link
 from plumtree_quic.net.rejections import SIGNING_MISMATCH
 from plumtree_quic.net.settings import NetSettings
-from plumtree_quic.security.credentials import Credentials
+from plumtree_quic.security.pki.credentials import Credentials
 
 
 @attrs.define(eq=False, repr=False)

@@ -15,8 +15,8 @@ from plumtree_quic.errors import IdentityError, LinkError, PlumtreeError, escape
 from plumtree_quic.ids import NodeId
 from plumtree_quic.net.interface import Counters, DialFailed, Event, SecurityEvent
 from plumtree_quic.net.link import CloseCode, Link
-from plumtree_quic.security.credentials import Credentials
-from plumtree_quic.security.identity import (
+from plumtree_quic.security.pki.credentials import Credentials
+from plumtree_quic.security.pki.identity import (
     NOT_ADMITTED,
     OWN_IDENTITY,
     REVOKED,

@@ -11,11 +11,11 @@ from plumtree_quic.observe.expiry import (
     ISSUER_WARNING_FRACTION,
     Expiry,
 )
-from plumtree_quic.security.credentials import Credentials
-from plumtree_quic.security.crl import Crl
-from plumtree_quic.security.crl_expiry import crls_to_renew, is_needed_by
-from plumtree_quic.security.identity import NOT_BEFORE_GRACE
-from plumtree_quic.security.renewed_cas import cas_to_renew
+from plumtree_quic.security.pki.credentials import Credentials
+from plumtree_quic.security.pki.crl import Crl
+from plumtree_quic.security.pki.crl_expiry import crls_to_renew, is_needed_by
+from plumtree_quic.security.pki.identity import NOT_BEFORE_GRACE
+from plumtree_quic.security.pki.renewed_cas import cas_to_renew
 
 WEEK_S = 7 * 86_400
 # Log a warning again when this much time is left.

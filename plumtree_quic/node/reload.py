@@ -17,7 +17,7 @@ from plumtree_quic.config.textfiles import read_text
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.node.expiry import WEEK_S, ExpiryWarnings
-from plumtree_quic.security.credentials import QuicConfig
+from plumtree_quic.security.pki.credentials import QuicConfig
 from plumtree_quic.security.policy import Policy, log_warnings
 from plumtree_quic.security.policy_file import MAX_POLICY_BYTES
 from plumtree_quic.wire.signed import POLICY_DIGEST_BYTES

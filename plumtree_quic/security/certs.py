@@ -17,11 +17,16 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from plumtree_quic.errors import ConfigError, CredentialsError, Diagnostic
 from plumtree_quic.ids import NodeId
 from plumtree_quic.security.ca_directory import locked, write_files
-from plumtree_quic.security.credentials import PrivateKey, QuicConfig, load_certificates, read_file
-from plumtree_quic.security.crl import crl_number, is_revocation
-from plumtree_quic.security.diagnostics import REISSUE_HINT, extension_of, is_ca, uris_of
-from plumtree_quic.security.formats import extract_crls, read_private_key
-from plumtree_quic.security.identity import public_key_of
+from plumtree_quic.security.pki.credentials import (
+    PrivateKey,
+    QuicConfig,
+    load_certificates,
+    read_file,
+)
+from plumtree_quic.security.pki.crl import crl_number, is_revocation
+from plumtree_quic.security.pki.diagnostics import REISSUE_HINT, extension_of, is_ca, uris_of
+from plumtree_quic.security.pki.formats import extract_crls, read_private_key
+from plumtree_quic.security.pki.identity import public_key_of
 
 __all__ = ["CA_DAYS", "KEY_TYPES", "LEAF_DAYS", "MAX_DAYS", "DevCa", "Issued", "check_name"]
 

@@ -12,7 +12,7 @@ from plumtree_quic.config.normalize import clean
 from plumtree_quic.config.textfiles import parse_toml
 from plumtree_quic.errors import ConfigError, Diagnostic, quote, quote_name
 from plumtree_quic.ids import NodeId, check_text
-from plumtree_quic.security.cert_fields import parse_digest, parse_issuer, parse_serial
+from plumtree_quic.security.pki.cert_fields import parse_digest, parse_issuer, parse_serial
 from plumtree_quic.security.rules import (
     ALL_ACTIONS,
     RPC_ACTIONS,

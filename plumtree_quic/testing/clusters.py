@@ -25,7 +25,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.node.blocking import BlockingNode
 from plumtree_quic.node.node import Node, lifecycle_of
 from plumtree_quic.security.certs import DevCa
-from plumtree_quic.security.credentials import QuicConfig
+from plumtree_quic.security.pki.credentials import QuicConfig
 from plumtree_quic.store.contract import MessageStore
 from plumtree_quic.testing.convergence import (
     map_differences,

@@ -14,7 +14,7 @@ from plumtree_quic.driver.driver import make_driver
 from plumtree_quic.errors import LocalProtocolError, TimedOut
 from plumtree_quic.node.node import Node, lifecycle_of
 from plumtree_quic.security.certs import DevCa
-from plumtree_quic.security.credentials import QuicConfig
+from plumtree_quic.security.pki.credentials import QuicConfig
 from plumtree_quic.sim.faults import NetworkConditions
 from plumtree_quic.testing.convergence import (
     message_differences,

@@ -12,7 +12,7 @@ from plumtree_quic import JoinError, Node, PlumtreeConfig, QuicConfig, SqliteSto
 from plumtree_quic.admin.metrics import NodeMetrics, render
 from plumtree_quic.config import SyncConfig
 from plumtree_quic.net.rejections import REJECTION_REASONS
-from plumtree_quic.security.identity import Step
+from plumtree_quic.security.pki.identity import Step
 from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs import inside
 from tests.rigs.nodes import cluster, joined, node

@@ -11,7 +11,7 @@ from plumtree_quic import CredentialsError, QuicConfig
 from plumtree_quic.cli.main import run
 from plumtree_quic.security import certs
 from plumtree_quic.security.certs import KEY_TYPES, DevCa
-from plumtree_quic.security.diagnostics import describe_key
+from plumtree_quic.security.pki.diagnostics import describe_key
 
 OUT = Path("my ca")
 

@@ -25,9 +25,9 @@ from plumtree_quic.cli.main import run
 from plumtree_quic.cli.preflight import Finding, Severity, check_clock, check_socket_buffers
 from plumtree_quic.config import StorageConfig
 from plumtree_quic.net.engine import qh3
-from plumtree_quic.security import credentials
 from plumtree_quic.security.certs import DevCa
-from plumtree_quic.security.credentials import ExposedKey, OversizedChain
+from plumtree_quic.security.pki import credentials
+from plumtree_quic.security.pki.credentials import ExposedKey, OversizedChain
 from plumtree_quic.system import install_hint
 from tests.rigs.pki import Pki, utc
 from tests.rigs.relay import free_port

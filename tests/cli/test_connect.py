@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig
 from plumtree_quic.cli.main import run
 from plumtree_quic.security.certs import DevCa
-from plumtree_quic.security.identity import Step
+from plumtree_quic.security.pki.identity import Step
 from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import joined
 from tests.rigs.pki import Pki, key_pem, utc

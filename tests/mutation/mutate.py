@@ -32,17 +32,17 @@ MAX_TEST_SECONDS = 100
 MAX_SECONDS = 900
 
 TARGETS = {
-    "plumtree_quic/security/identity.py": (
-        "tests/security/test_identity.py",
-        "tests/security/test_cert_path.py",
+    "plumtree_quic/security/pki/identity.py": (
+        "tests/security/pki/test_identity.py",
+        "tests/security/pki/test_cert_path.py",
         "tests/net/engine/test_handshake.py",
-        "tests/security/test_credentials.py",
+        "tests/security/pki/test_credentials.py",
     ),
-    "plumtree_quic/security/cert_path.py": (
-        "tests/security/test_cert_path.py",
-        "tests/security/test_ca_versions.py",
+    "plumtree_quic/security/pki/cert_path.py": (
+        "tests/security/pki/test_cert_path.py",
+        "tests/security/pki/test_ca_versions.py",
     ),
-    "plumtree_quic/security/formats.py": ("tests/security/test_formats.py",),
+    "plumtree_quic/security/pki/formats.py": ("tests/security/pki/test_formats.py",),
     "plumtree_quic/net/engine/aioquic/tls.py": (
         "tests/net/engine/test_handshake.py",
         "tests/net/engine/test_key_exchange.py",
@@ -65,8 +65,8 @@ TARGETS |= {
     for name in ("signatures", "cert_cache")
 }
 TARGETS["plumtree_quic/security/cert_cache.py"] += (
-    "tests/security/test_renewed_cas.py",
-    "tests/security/test_ca_versions.py",
+    "tests/security/pki/test_renewed_cas.py",
+    "tests/security/pki/test_ca_versions.py",
 )
 
 TARGETS |= {
@@ -77,24 +77,24 @@ TARGETS |= {
 
 # Files that get only the mutations in ALSO, because their checks are conditions, not rejections.
 LISTED_ONLY = {
-    "plumtree_quic/security/ca_versions.py": (
-        "tests/security/test_ca_versions.py",
-        "tests/security/test_chain_strictness.py",
-        "tests/security/test_cert_path.py",
+    "plumtree_quic/security/pki/ca_versions.py": (
+        "tests/security/pki/test_ca_versions.py",
+        "tests/security/pki/test_chain_strictness.py",
+        "tests/security/pki/test_cert_path.py",
     ),
     "plumtree_quic/security/verifier.py": (
         "tests/security/test_verifier.py",
         "tests/node/test_policy.py",
     ),
     "plumtree_quic/security/policy.py": ("tests/security/test_policy.py",),
-    "plumtree_quic/security/revocation.py": (
-        "tests/security/test_revocation.py",
-        "tests/security/test_revocation_openssl.py",
+    "plumtree_quic/security/pki/revocation.py": (
+        "tests/security/pki/test_revocation.py",
+        "tests/security/pki/test_revocation_openssl.py",
     ),
-    "plumtree_quic/security/crl.py": ("tests/security/test_revocation.py",),
+    "plumtree_quic/security/pki/crl.py": ("tests/security/pki/test_revocation.py",),
     "plumtree_quic/node/rpc/authorization.py": ("tests/node/rpc/test_authorization.py",),
     "plumtree_quic/security/audit.py": ("tests/security/test_audit.py",),
-    "plumtree_quic/security/credentials.py": (
+    "plumtree_quic/security/pki/credentials.py": (
         "tests/node/test_reload.py",
         "tests/node/test_crl_reload.py",
         "tests/node/test_rotation.py",
@@ -206,8 +206,8 @@ _CHUNKS = "plumtree_quic/node/pubsub/chunks.py"
 _PERSISTENCE = "plumtree_quic/driver/persistence.py"
 _VERIFIER = "plumtree_quic/security/verifier.py"
 _POLICY = "plumtree_quic/security/policy.py"
-_REVOCATION = "plumtree_quic/security/revocation.py"
-_CRL = "plumtree_quic/security/crl.py"
+_REVOCATION = "plumtree_quic/security/pki/revocation.py"
+_CRL = "plumtree_quic/security/pki/crl.py"
 _AUTHORIZATION = "plumtree_quic/node/rpc/authorization.py"
 _QUOTA = "plumtree_quic/driver/auth/quota.py"
 _ENDPOINT = "plumtree_quic/net/endpoint.py"
@@ -223,8 +223,11 @@ _DRIVER = "plumtree_quic/driver/driver.py"
 _ADMISSION = "plumtree_quic/driver/auth/admission.py"
 
 # (file, text, replacement). The text must occur exactly once in the file.
-_FILTER, _CERT_PATH = "plumtree_quic/net/accept/filter.py", "plumtree_quic/security/cert_path.py"
-_CA_VERSIONS = "plumtree_quic/security/ca_versions.py"
+_FILTER, _CERT_PATH = (
+    "plumtree_quic/net/accept/filter.py",
+    "plumtree_quic/security/pki/cert_path.py",
+)
+_CA_VERSIONS = "plumtree_quic/security/pki/ca_versions.py"
 ALSO = (
     (_FILTER, "MIN_SHORT_PACKET_BYTES <= len(data) <= max_bytes", "True"),
     (_FILTER, " and data[0] & 0xC0 == 0x40", ""),
@@ -360,18 +363,22 @@ ALSO = (
     ),
     ("plumtree_quic/node/reload.py", "elif self._file_state == before:", "else:"),
     (
-        "plumtree_quic/security/credentials.py",
+        "plumtree_quic/security/pki/credentials.py",
         "if contents != previous and candidate._is_regression_from(self):",
         "if False:",
     ),
     (
-        "plumtree_quic/security/credentials.py",
+        "plumtree_quic/security/pki/credentials.py",
         "(not contents.equals_except_crls(self._contents))",
         "1",
     ),
     ("plumtree_quic/security/audit.py", "if kind in OPERATOR_EVENTS else", "if True else"),
     ("plumtree_quic/security/audit.py", "escape(str(value), ascii_only=True)", "str(value)"),
-    ("plumtree_quic/security/credentials.py", "if candidate.node_id != old.node_id:", "if False:"),
+    (
+        "plumtree_quic/security/pki/credentials.py",
+        "if candidate.node_id != old.node_id:",
+        "if False:",
+    ),
     (_QUOTA, "if not bucket.take(now):", "if False:"),
     (_QUOTA, "if self._signatures.level <= 0:", "if False:"),
     (_QUOTA, "if self._announcements.level <= 0:", "if False:"),
@@ -515,29 +522,29 @@ ALSO = (
         "if False:",
     ),
     (
-        "plumtree_quic/security/identity.py",
+        "plumtree_quic/security/pki/identity.py",
         '(ExtendedKeyUsageOID.SERVER_AUTH, "serverAuth is missing"),',
         "",
     ),
     (
-        "plumtree_quic/security/identity.py",
+        "plumtree_quic/security/pki/identity.py",
         '(ExtendedKeyUsageOID.CLIENT_AUTH, "clientAuth is missing"),',
         "",
     ),
-    ("plumtree_quic/security/identity.py", "(*_ALLOWED_HASHES, NoneType)", "object"),
+    ("plumtree_quic/security/pki/identity.py", "(*_ALLOWED_HASHES, NoneType)", "object"),
     (
-        "plumtree_quic/security/identity.py",
+        "plumtree_quic/security/pki/identity.py",
         "if not is_strong_key(public_key_of(anchor)):",
         "if False:",
     ),
     (
-        "plumtree_quic/security/identity.py",
+        "plumtree_quic/security/pki/identity.py",
         "if all(map(may_issue_node_certs, path[1:]))",
         "if True",
     ),
-    ("plumtree_quic/security/cert_path.py", " | X509StoreFlags.POLICY_CHECK", ""),
-    ("plumtree_quic/security/cert_path.py", "X509StoreFlags.PARTIAL_CHAIN | ", ""),
-    ("plumtree_quic/security/cert_path.py", " | _NO_CHECK_TIME", ""),
+    ("plumtree_quic/security/pki/cert_path.py", " | X509StoreFlags.POLICY_CHECK", ""),
+    ("plumtree_quic/security/pki/cert_path.py", "X509StoreFlags.PARTIAL_CHAIN | ", ""),
+    ("plumtree_quic/security/pki/cert_path.py", " | _NO_CHECK_TIME", ""),
     (
         "plumtree_quic/net/engine/aioquic/tls.py",
         "_request_client_certificate = not context._is_client",
@@ -611,7 +618,11 @@ ALSO = (
         "if self.ack_only_packets >= ACK_ONLY_PACKETS_PER_PING:",
         "if False:",
     ),
-    ("plumtree_quic/security/identity.py", "and key.public_numbers().e <= MAX_RSA_EXPONENT", ""),
+    (
+        "plumtree_quic/security/pki/identity.py",
+        "and key.public_numbers().e <= MAX_RSA_EXPONENT",
+        "",
+    ),
     ("plumtree_quic/security/signatures.py", "kind.value, bytes((0", "bytes((0"),
     ("plumtree_quic/security/signatures.py", "bytes((0, len(domain))), domain,", ""),
     ("plumtree_quic/security/signatures.py", ", bytes((len(name),)), name", ", name"),
@@ -644,7 +655,7 @@ ALSO = (
         "",
     ),
     ("plumtree_quic/security/cert_cache.py", "if not is_issued_by(cert, cert)", "if True"),
-    ("plumtree_quic/security/identity.py", "cert.verify_directly_issued_by(issuer)", "pass"),
+    ("plumtree_quic/security/pki/identity.py", "cert.verify_directly_issued_by(issuer)", "pass"),
     (
         "plumtree_quic/security/cert_cache.py",
         "if len(siblings) >= MAX_KEYS_PER_IDENTITY:",

@@ -22,7 +22,7 @@ from plumtree_quic.net.framing import add_length_prefix
 from plumtree_quic.net.interface import DatagramReceived, FrameReceived, Writable
 from plumtree_quic.net.link import MAX_QUEUED_DATAGRAMS, CloseCode, Link, LinkState
 from plumtree_quic.net.settings import NetSettings
-from plumtree_quic.security.identity import CLOCK_IS_WRONG, EARLIEST_VALID_TIME
+from plumtree_quic.security.pki.identity import CLOCK_IS_WRONG, EARLIEST_VALID_TIME
 from plumtree_quic.wire import LinkEncoder, encode
 from tests.net.accept.test_floods import EvilNode
 from tests.rigs import inside

@@ -9,7 +9,7 @@ import pytest
 from plumtree_quic import HealthStatus, MemoryStore, QuicConfig, SqliteStore
 from plumtree_quic.driver.auth import keys
 from plumtree_quic.driver.clocks import wall_ms
-from plumtree_quic.security import credentials
+from plumtree_quic.security.pki import credentials
 from tests.node.test_chains import Site, assert_delivered, one_engine, reload
 from tests.rigs import inside
 from tests.rigs.ca_files import pem

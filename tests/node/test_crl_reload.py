@@ -20,7 +20,7 @@ from plumtree_quic import (
     QuicConfig,
 )
 from plumtree_quic.net.settings import NetSettings
-from plumtree_quic.security.issuers import Signature
+from plumtree_quic.security.pki.issuers import Signature
 from tests.rigs import inside
 from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import RecordingDelegate, running

@@ -4,7 +4,7 @@ import attrs
 
 from plumtree_quic.net.engine import EngineSettings, HandshakePolicy
 from plumtree_quic.net.engine import aioquic as engine
-from plumtree_quic.security.credentials import QuicConfig
+from plumtree_quic.security.pki.credentials import QuicConfig
 from tests.rigs import engines
 from tests.rigs.evil_quic import Evil, Pair
 from tests.rigs.pki import Pki

@@ -9,7 +9,7 @@ import queue
 import sqlite3
 
 from plumtree_quic.driver.auth.stored_signers import StoredSignerValidator
-from plumtree_quic.security.revocation import RevocationResult, RevocationStatus
+from plumtree_quic.security.pki.revocation import RevocationResult, RevocationStatus
 from plumtree_quic.store.memory import MemoryStore
 from plumtree_quic.store.sqlite import SqliteStore
 from plumtree_quic.wire import build_bundle, parse_bundle

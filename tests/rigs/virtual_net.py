@@ -26,7 +26,7 @@ from plumtree_quic.net.interface import (
 )
 from plumtree_quic.net.link import CloseCode, LinkState
 from plumtree_quic.net.settings import NetSettings
-from plumtree_quic.security.credentials import QuicConfig
+from plumtree_quic.security.pki.credentials import QuicConfig
 from plumtree_quic.wire import build_record
 from tests.rigs import engines, inside
 from tests.rigs.delegates import endpoint_delegate

@@ -17,7 +17,7 @@ from plumtree_quic.security.cert_cache import (
     CertificateCache,
     SignatureVerdict,
 )
-from plumtree_quic.security.credentials import QuicConfig
+from plumtree_quic.security.pki.credentials import QuicConfig
 from plumtree_quic.security.signatures import SignatureKind, Signer, key_id_of, update_kind
 from plumtree_quic.wire.relayed_keys import PUBLIC_KEY_BYTES, build_key_request
 from tests.rigs.pki import CLIENT, SERVER, Pki, make_key, utc

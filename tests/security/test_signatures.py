@@ -20,7 +20,7 @@ from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.messages.membership import StateUpdates
 from plumtree_quic.messages.signed import MemberState, SignatureAlgorithm
-from plumtree_quic.security.credentials import QuicConfig
+from plumtree_quic.security.pki.credentials import QuicConfig
 from plumtree_quic.security.signatures import (
     SignatureKind,
     Signer,

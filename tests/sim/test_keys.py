@@ -7,7 +7,7 @@ from plumtree_quic.driver.auth.keys import Keys
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.security.cert_cache import CertificateCache, SignatureVerdict
-from plumtree_quic.security.credentials import QuicConfig
+from plumtree_quic.security.pki.credentials import QuicConfig
 from plumtree_quic.security.signatures import SignatureKind, Signer, update_kind
 from plumtree_quic.sim.keys import Authority, SimCertificateCache
 from tests.rigs.pki import Pki, utc

@@ -26,8 +26,8 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.node import Delegate, Node
 from plumtree_quic.node.node import lifecycle_of
 from plumtree_quic.node.rpc.jobs import Request
-from plumtree_quic.security.credentials import QuicConfig
-from plumtree_quic.security.diagnostics import describe_key
+from plumtree_quic.security.pki.credentials import QuicConfig
+from plumtree_quic.security.pki.diagnostics import describe_key
 from plumtree_quic.security.policy import Policy
 
 POLL_INTERVAL_S = 0.25

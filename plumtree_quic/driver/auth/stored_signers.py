@@ -8,7 +8,7 @@ from plumtree_quic.driver.auth.penalties import Penalties
 from plumtree_quic.errors import Diagnostic
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.signed import Bundle
-from plumtree_quic.security.revocation import RevocationResult, RevocationStatus
+from plumtree_quic.security.pki.revocation import RevocationResult, RevocationStatus
 from plumtree_quic.store.contract import StoredBundle
 
 

@@ -9,7 +9,7 @@ from plumtree_quic.errors import ConfigError, NotAllowed
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.security.cert_cache import SignatureVerdict
-from plumtree_quic.security.credentials import Credentials
+from plumtree_quic.security.pki.credentials import Credentials
 from plumtree_quic.security.signatures import Signer
 from plumtree_quic.security.verifier import Rejection
 

@@ -21,8 +21,8 @@ from plumtree_quic.ids import NodeId
 if TYPE_CHECKING:
     from cryptography import x509
 
-    from plumtree_quic.security.credentials import Credentials
-    from plumtree_quic.security.identity import CheckFailed
+    from plumtree_quic.security.pki.credentials import Credentials
+    from plumtree_quic.security.pki.identity import CheckFailed
 
 ENGINES = {"qh3": f"{__name__}.qh3", "aioquic": f"{__name__}.aioquic"}
 """Maps each value of the `engine` setting to its module. "auto" uses the first one that works."""

@@ -18,7 +18,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.net.engine import selftest
 from plumtree_quic.net.engine.aioquic import factory
 from plumtree_quic.net.engine.aioquic.tls import MutualTlsContext
-from plumtree_quic.security.identity import (
+from plumtree_quic.security.pki.identity import (
     CLOCK_IS_WRONG,
     EARLIEST_VALID_TIME,
     MAX_CHAIN_BYTES,
@@ -1045,7 +1045,7 @@ def test_both_ends_see_the_reason_for_a_ca_mismatch():
 
 def test_failure_reasons_are_short_ascii_constants():
     reasons = []
-    for name in ("plumtree_quic.security.identity", "plumtree_quic.net.engine.aioquic.tls"):
+    for name in ("plumtree_quic.security.pki.identity", "plumtree_quic.net.engine.aioquic.tls"):
         module = importlib.import_module(name)
         tree = ast.parse(Path(module.__file__).read_text())
         for node in ast.walk(tree):

@@ -39,7 +39,7 @@ from plumtree_quic.net.engine.limits import (
     MAX_STREAM_BUFFER_BYTES,
     sanitize_reason,
 )
-from plumtree_quic.security.identity import Alert, CheckFailed, Step
+from plumtree_quic.security.pki.identity import Alert, CheckFailed, Step
 
 MAX_DATAGRAM_FRAME_BYTES = 1_200
 MAX_RETRY_TOKEN_BYTES = 256

@@ -18,7 +18,7 @@ from plumtree_quic.net.engine.aioquic import congestion
 from plumtree_quic.net.engine.aioquic.engine import AioquicEngine
 from plumtree_quic.net.engine.aioquic.handshake import Handshake
 from plumtree_quic.net.engine.aioquic.tls import ALPN, ALPN_1_2, ALPN_INSPECT
-from plumtree_quic.security.credentials import Credentials
+from plumtree_quic.security.pki.credentials import Credentials
 
 
 def dial(

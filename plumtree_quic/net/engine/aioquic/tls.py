@@ -2,7 +2,7 @@
 
 aioquic requests a client certificate "for test purposes only" and does not verify it. Every
 connection therefore uses `MutualTlsContext`, which runs every `Step` of the certificate check in
-security/identity.py before the handshake can complete. If a future aioquic renames a method
+security/pki/identity.py before the handshake can complete. If a future aioquic renames a method
 overridden here, or accepts an invalid certificate, `selftest.self_test` refuses to start the node.
 """
 
@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from plumtree_quic.ids import NodeId
 from plumtree_quic.net.engine import HandshakePolicy, StepResult
-from plumtree_quic.security.identity import (
+from plumtree_quic.security.pki.identity import (
     NOT_ADMITTED,
     REVOKED,
     UNSUPPORTED_KEY,

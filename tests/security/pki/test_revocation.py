@@ -10,12 +10,12 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from plumtree_quic.errors import CredentialsError
-from plumtree_quic.security import crl as crl_module
-from plumtree_quic.security import revocation as revocation_module
 from plumtree_quic.security.certs import DevCa
-from plumtree_quic.security.crl import CrlFile, read_crls
-from plumtree_quic.security.issuers import Signature
-from plumtree_quic.security.revocation import Revocation, RevocationStatus
+from plumtree_quic.security.pki import crl as crl_module
+from plumtree_quic.security.pki import revocation as revocation_module
+from plumtree_quic.security.pki.crl import CrlFile, read_crls
+from plumtree_quic.security.pki.issuers import Signature
+from plumtree_quic.security.pki.revocation import Revocation, RevocationStatus
 from tests.rigs.pki import Pki, crl
 
 NOW = datetime.datetime.now(datetime.UTC)

@@ -7,7 +7,7 @@ import pytest
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
-from plumtree_quic.security.cert_fields import (
+from plumtree_quic.security.pki.cert_fields import (
     attributes_of,
     parse_digest,
     parse_issuer,

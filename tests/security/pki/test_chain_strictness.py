@@ -9,10 +9,10 @@ import pytest
 from cryptography import x509
 
 from plumtree_quic.security.cert_cache import SignatureVerdict
-from plumtree_quic.security.identity import MAX_CHAIN_CERTIFICATES, CheckFailed, check_chain
+from plumtree_quic.security.pki.identity import MAX_CHAIN_CERTIFICATES, CheckFailed, check_chain
 from tests.rigs.pki import Pki, make_key, utc
+from tests.security.pki.test_renewed_cas import OTHER_ROOT, below, issuing
 from tests.security.test_cert_cache import GOOD, LOCAL, NOW, PKI, Cache, at, member, verdicts
-from tests.security.test_renewed_cas import OTHER_ROOT, below, issuing
 
 
 def test_revoked_ca_in_the_ca_file_is_not_bypassed_by_an_offered_version():

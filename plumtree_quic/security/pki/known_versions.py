@@ -10,8 +10,8 @@ from collections.abc import Iterable, Sequence
 import attrs
 from cryptography import x509
 
-from plumtree_quic.security.ca_versions import Certificates, CertPath
-from plumtree_quic.security.issuers import CaId, ca_id
+from plumtree_quic.security.pki.ca_versions import Certificates, CertPath
+from plumtree_quic.security.pki.issuers import CaId, ca_id
 
 MAX_CAS = 1_024
 MAX_VERSIONS_PER_CA = 4

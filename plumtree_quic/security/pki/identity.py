@@ -22,7 +22,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.security.ca_versions import (
+from plumtree_quic.security.pki.ca_versions import (
     Certificates,
     CertPath,
     Choice,
@@ -30,7 +30,7 @@ from plumtree_quic.security.ca_versions import (
     choose_path,
     find_paths,
 )
-from plumtree_quic.security.cert_path import MAX_PATH_INTERMEDIATES, openssl_problem
+from plumtree_quic.security.pki.cert_path import MAX_PATH_INTERMEDIATES, openssl_problem
 
 MAX_CHAIN_CERTIFICATES = 1 + MAX_PATH_INTERMEDIATES
 """The leaf certificate plus three intermediates."""

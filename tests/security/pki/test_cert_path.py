@@ -9,9 +9,9 @@ from cryptography.hazmat.primitives import hashes
 
 from plumtree_quic import CredentialsError, QuicConfig
 from plumtree_quic.cli.main import run
-from plumtree_quic.security import cert_path
 from plumtree_quic.security.cert_cache import CertificateCache
-from plumtree_quic.security.identity import CheckFailed, check_chain
+from plumtree_quic.security.pki import cert_path
+from plumtree_quic.security.pki.identity import CheckFailed, check_chain
 from plumtree_quic.security.signatures import key_id_of
 from tests.rigs.handshakes import B, handshake_with
 from tests.rigs.pki import ANY, CLIENT, SERVER, Pki, utc

@@ -6,10 +6,10 @@ from itertools import pairwise
 
 from cryptography import x509
 
-from plumtree_quic.security.credentials import Credentials
-from plumtree_quic.security.crl import Crl
-from plumtree_quic.security.identity import NOT_BEFORE_GRACE
-from plumtree_quic.security.issuers import CaId, IssuerIndex, ca_id
+from plumtree_quic.security.pki.credentials import Credentials
+from plumtree_quic.security.pki.crl import Crl
+from plumtree_quic.security.pki.identity import NOT_BEFORE_GRACE
+from plumtree_quic.security.pki.issuers import CaId, IssuerIndex, ca_id
 
 
 def crls_to_renew(credentials: Credentials, now: datetime.datetime) -> list[Crl]:

@@ -16,8 +16,8 @@ from cryptography.hazmat.primitives.serialization import (
 
 from plumtree_quic import ConfigError, CredentialsError, QuicConfig
 from plumtree_quic.cli.main import run
-from plumtree_quic.security.crl import CrlFile, read_crls
-from plumtree_quic.security.revocation import Revocation, RevocationStatus
+from plumtree_quic.security.pki.crl import CrlFile, read_crls
+from plumtree_quic.security.pki.revocation import Revocation, RevocationStatus
 from tests.rigs.pki import Pki, key_pem, utc
 
 PKI = Pki("test")

@@ -5,7 +5,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from plumtree_quic.ids import NodeId
-from plumtree_quic.security.identity import (
+from plumtree_quic.security.pki.identity import (
     OWN_IDENTITY,
     CheckFailed,
     Step,

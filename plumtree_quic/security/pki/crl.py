@@ -15,10 +15,10 @@ from cryptography.hazmat.primitives import hashes
 
 from plumtree_quic.config.textfiles import PIPE_TIMEOUT_S, read_bytes
 from plumtree_quic.errors import CredentialsError
-from plumtree_quic.security.diagnostics import extension_of, is_ca
-from plumtree_quic.security.formats import extract_crls
-from plumtree_quic.security.identity import NOT_BEFORE_GRACE
-from plumtree_quic.security.issuers import Signature, normalize_name
+from plumtree_quic.security.pki.diagnostics import extension_of, is_ca
+from plumtree_quic.security.pki.formats import extract_crls
+from plumtree_quic.security.pki.identity import NOT_BEFORE_GRACE
+from plumtree_quic.security.pki.issuers import Signature, normalize_name
 
 MAX_CRL_FILE_BYTES = 4 << 20
 MAX_FILES = 256

@@ -234,7 +234,7 @@ def test_future_certificate_error_shows_both_times(pki):
 
 
 def test_clock_before_this_release_is_blamed_instead_of_the_certificate(pki, monkeypatch):
-    monkeypatch.setattr("plumtree_quic.security.identity.EARLIEST_VALID_TIME", utc(days=1))
+    monkeypatch.setattr("plumtree_quic.security.pki.identity.EARLIEST_VALID_TIME", utc(days=1))
     message = error_for(pki.node("a"), pki)
     assert "the system clock reads" in message
     assert "correct the clock" in message

@@ -14,7 +14,7 @@ import pytest
 from cryptography import x509
 
 from plumtree_quic import HealthStatus, JoinError, Node, PlumtreeConfig, QuicConfig
-from plumtree_quic.security.revocation import RevocationStatus
+from plumtree_quic.security.pki.revocation import RevocationStatus
 from tests.rigs.nodes import RecordingDelegate, collect, running
 from tests.rigs.pages import ROOT, blocks
 from tests.rigs.site import peer_names

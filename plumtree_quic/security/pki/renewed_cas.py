@@ -6,9 +6,9 @@ from operator import attrgetter
 
 from cryptography import x509
 
-from plumtree_quic.security.ca_versions import choose_path, last_version
-from plumtree_quic.security.identity import choose_chain, paths_of
-from plumtree_quic.security.revocation import Revocation
+from plumtree_quic.security.pki.ca_versions import choose_path, last_version
+from plumtree_quic.security.pki.identity import choose_chain, paths_of
+from plumtree_quic.security.pki.revocation import Revocation
 
 _not_after = attrgetter("not_valid_after_utc")
 

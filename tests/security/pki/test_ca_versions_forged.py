@@ -7,10 +7,10 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 
-from plumtree_quic.security import known_versions
+from plumtree_quic.security.pki import known_versions
 from tests.rigs.ca_files import Judge
 from tests.rigs.pki import Pki, make_key
-from tests.security.test_ca_versions import (
+from tests.security.pki.test_ca_versions import (
     BACKDATED_MS,
     CURRENT,
     EXPIRED,

@@ -8,11 +8,11 @@ from cryptography.hazmat.primitives import hashes
 
 from plumtree_quic import CredentialsError, QuicConfig
 from plumtree_quic.cli.main import run
-from plumtree_quic.security import known_versions
 from plumtree_quic.security.cert_cache import SignatureVerdict
-from plumtree_quic.security.crl import CrlFile
-from plumtree_quic.security.identity import paths_of
-from plumtree_quic.security.revocation import Revocation, RevocationStatus
+from plumtree_quic.security.pki import known_versions
+from plumtree_quic.security.pki.crl import CrlFile
+from plumtree_quic.security.pki.identity import paths_of
+from plumtree_quic.security.pki.revocation import Revocation, RevocationStatus
 from tests.rigs.ca_files import Judge, pem, presenting
 from tests.rigs.pki import Pki, crl, make_key, utc
 from tests.security.test_cert_cache import GOOD, LOCAL, PKI, A, Cache, Member, at, ms, verdicts

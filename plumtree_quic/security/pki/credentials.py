@@ -29,11 +29,16 @@ from plumtree_quic.config.arguments import (
 from plumtree_quic.config.textfiles import PIPE_TIMEOUT_S, read_bytes
 from plumtree_quic.errors import ConfigError, CredentialsError, Diagnostic, quote
 from plumtree_quic.ids import MAX_INSTANCE_BYTES, MAX_ZONE_BYTES, NodeId
-from plumtree_quic.security.ca_versions import Certificates, Severity
-from plumtree_quic.security.crl import MAX_CRL_FILE_BYTES, CrlFile, read_crls
-from plumtree_quic.security.diagnostics import REISSUE_HINT, explain, is_ca
-from plumtree_quic.security.formats import is_pkcs12, read_certificates, read_private_key, to_der
-from plumtree_quic.security.identity import (
+from plumtree_quic.security.pki.ca_versions import Certificates, Severity
+from plumtree_quic.security.pki.crl import MAX_CRL_FILE_BYTES, CrlFile, read_crls
+from plumtree_quic.security.pki.diagnostics import REISSUE_HINT, explain, is_ca
+from plumtree_quic.security.pki.formats import (
+    is_pkcs12,
+    read_certificates,
+    read_private_key,
+    to_der,
+)
+from plumtree_quic.security.pki.identity import (
     MAX_CHAIN_CERTIFICATES,
     CheckFailed,
     check_chain,
@@ -45,8 +50,8 @@ from plumtree_quic.security.identity import (
     parse_identity,
     public_key_of,
 )
-from plumtree_quic.security.renewed_cas import best_path_first, first_to_expire
-from plumtree_quic.security.revocation import ON_STALE_CHOICES, Revocation
+from plumtree_quic.security.pki.renewed_cas import best_path_first, first_to_expire
+from plumtree_quic.security.pki.revocation import ON_STALE_CHOICES, Revocation
 
 logger = logging.getLogger("plumtree_quic.security")
 

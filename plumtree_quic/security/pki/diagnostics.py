@@ -16,7 +16,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from plumtree_quic.errors import ConfigError, escape
 from plumtree_quic.ids import NodeId
-from plumtree_quic.security.identity import (
+from plumtree_quic.security.pki.identity import (
     CLOCK_IS_WRONG,
     UNSUPPORTED_ISSUER_KEY,
     Alert,

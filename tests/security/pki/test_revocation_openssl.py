@@ -15,9 +15,9 @@ from cryptography.hazmat.primitives.asymmetric import ed25519
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.name import _ASN1Type
 
-from plumtree_quic.security.crl import read_crls
-from plumtree_quic.security.identity import check_chain
-from plumtree_quic.security.revocation import Revocation
+from plumtree_quic.security.pki.crl import read_crls
+from plumtree_quic.security.pki.identity import check_chain
+from plumtree_quic.security.pki.revocation import Revocation
 from tests.rigs.pki import crl, make_key, utc
 
 PKIS = 800

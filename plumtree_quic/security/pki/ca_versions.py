@@ -30,8 +30,8 @@ import attrs
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from plumtree_quic.security.cert_path import MAX_PATH_INTERMEDIATES
-from plumtree_quic.security.issuers import IssuerIndex, ca_id
+from plumtree_quic.security.pki.cert_path import MAX_PATH_INTERMEDIATES
+from plumtree_quic.security.pki.issuers import IssuerIndex, ca_id
 
 Certificates = tuple[x509.Certificate, ...]
 Validator = Callable[[Certificates], str]

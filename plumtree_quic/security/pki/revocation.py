@@ -1,8 +1,8 @@
 """CRL-based revocation checking: is a chain good, revoked or of unknown status?
 
 `Revocation.check` makes this decision for handshakes, signatures, stored messages, the node's own
-chain and the CLI. crl.py parses CRLs, policy.py implements the deny lists, and ca_versions.py
-decides which versions of a CA count.
+chain and the CLI. crl.py parses CRLs, security/policy.py implements the deny lists, and
+ca_versions.py decides which versions of a CA count.
 
 With crl_on_stale="closed", the check is stricter than ``openssl verify -crl_check_all`` in that:
 
@@ -13,7 +13,7 @@ With crl_on_stale="closed", the check is stricter than ``openssl verify -crl_che
   never show that it is good. A removeFromCRL entry therefore lifts no hold that another CRL lists.
 
 It is more lenient in two ways: the topmost CA needs no CRL, and thisUpdate may be up to a minute
-ahead of the clock. tests/security/test_revocation_openssl.py compares the two.
+ahead of the clock. tests/security/pki/test_revocation_openssl.py compares the two.
 """
 
 import datetime
@@ -24,10 +24,10 @@ from itertools import chain, pairwise, zip_longest
 import attrs
 from cryptography import x509
 
-from plumtree_quic.security.ca_versions import Certificates, Severity, complete_path
-from plumtree_quic.security.crl import CaIndex, Crl, CrlFile, format_name
-from plumtree_quic.security.identity import path_problem
-from plumtree_quic.security.issuers import CaId, IssuerIndex, ca_id, normalize_name
+from plumtree_quic.security.pki.ca_versions import Certificates, Severity, complete_path
+from plumtree_quic.security.pki.crl import CaIndex, Crl, CrlFile, format_name
+from plumtree_quic.security.pki.identity import path_problem
+from plumtree_quic.security.pki.issuers import CaId, IssuerIndex, ca_id, normalize_name
 
 ON_STALE_CHOICES = ("open", "closed")
 """The values of `crl_on_stale`: "open" accepts a chain of unknown status, "closed" rejects it."""

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from plumtree_quic.security.cert_fields import attributes_of
+from plumtree_quic.security.pki.cert_fields import attributes_of
 
 # The maximum number of verification results (one per CA) that a `Signature` caches.
 MAX_CACHED_RESULTS = 1_024

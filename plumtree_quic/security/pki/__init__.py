@@ -1,0 +1,1 @@
+"""X.509 certificates and CRLs: file formats, path validation, identities and revocation."""
