@@ -14,8 +14,8 @@ from plumtree_quic.node.pubsub.subscription import AnySubscription
 from plumtree_quic.node.reload import Reloader
 from plumtree_quic.observe.access import AccessProblem, RecurringProblems
 from plumtree_quic.observe.windows import WINDOW_S
-from plumtree_quic.security import key_wrap
 from plumtree_quic.security.policy import Policy
+from plumtree_quic.security.private import key_wrap
 from plumtree_quic.store.contract import StoredBundle
 
 # Long enough to notice an hourly job.

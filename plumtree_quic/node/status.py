@@ -36,9 +36,9 @@ from plumtree_quic.observe.windows import WINDOW_S, CounterWindow, RecentNodes
 from plumtree_quic.proto.broadcast.plumtree import REPAIR_WINDOW_S
 from plumtree_quic.proto.effects import Effect, FellBehind, MemberFailed, MemberJoined
 from plumtree_quic.security.cert_cache import SignatureVerdict
-from plumtree_quic.security.key_wrap import NO_ML_KEM
 from plumtree_quic.security.pki.credentials import QuicConfig
 from plumtree_quic.security.pki.crl import format_name
+from plumtree_quic.security.private.key_wrap import NO_ML_KEM
 from plumtree_quic.store.contract import MessageStore
 
 logger = logging.getLogger("plumtree_quic")

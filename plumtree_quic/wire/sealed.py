@@ -40,7 +40,7 @@ class Cipher(Protocol):
 
 
 class Decipher(Protocol):
-    """The means to decrypt with a topic key, which only security/decryption.py provides."""
+    """The means to decrypt with a topic key, which only security/private/decryption.py provides."""
 
     def decrypt(self, data: bytes, context: bytes) -> bytes:
         """Reverse `Cipher.encrypt`. Raises WireError."""

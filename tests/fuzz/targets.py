@@ -21,7 +21,6 @@ from plumtree_quic.net.engine import EngineFailed
 from plumtree_quic.net.framing import MAX_FRAME_BYTES_BY_LANE, FrameReader
 from plumtree_quic.proto.broadcast.plumtree import Plumtree
 from plumtree_quic.security.cert_cache import CertificateCache
-from plumtree_quic.security.keyring import TopicKey
 from plumtree_quic.security.pki.identity import (
     CheckFailed,
     check_chain,
@@ -30,6 +29,7 @@ from plumtree_quic.security.pki.identity import (
     parse_identity,
     public_key_of,
 )
+from plumtree_quic.security.private.keyring import TopicKey
 from plumtree_quic.security.rules import is_in_audience
 from plumtree_quic.security.verifier import MessageVerifier
 from plumtree_quic.wire.keys import read_grant

@@ -9,8 +9,8 @@ from plumtree_quic.errors import WireError
 from plumtree_quic.messages.broadcast import Chunk, Gossip, Repair
 from plumtree_quic.messages.keys import KeyReply, RelayedGrant, RelayedKeyRequest
 from plumtree_quic.messages.link import Lane
-from plumtree_quic.security import key_wrap
-from plumtree_quic.security.decryption import DecryptionKey
+from plumtree_quic.security.private import key_wrap
+from plumtree_quic.security.private.decryption import DecryptionKey
 from plumtree_quic.wire import LinkDecoder, decode_datagram, open_bundle, open_chunk, open_sealed
 from plumtree_quic.wire.keys import read_grant
 from tests.rigs.wire_examples import KEY_REQUEST, REQUESTER_KEY, TOPIC_KEY, golden

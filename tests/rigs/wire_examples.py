@@ -62,7 +62,7 @@ from plumtree_quic.messages.membership import (
     StateUpdates,
 )
 from plumtree_quic.messages.signed import MemberState, SignatureAlgorithm
-from plumtree_quic.security import key_wrap, keyring
+from plumtree_quic.security.private import key_wrap, keyring
 from plumtree_quic.wire import (
     CallPayload,
     LinkDecoder,

@@ -20,8 +20,8 @@ from plumtree_quic.proto.groups import replica
 from plumtree_quic.proto.groups.backlog import Backlog, Parcel
 from plumtree_quic.proto.groups.kept_group import KeptGroup
 from plumtree_quic.proto.groups.peer import Peer
-from plumtree_quic.security import key_wrap, release
-from plumtree_quic.security.keyring import Keyring, TopicKey
+from plumtree_quic.security.private import key_wrap, release
+from plumtree_quic.security.private.keyring import Keyring, TopicKey
 from plumtree_quic.store.memory import MemoryStore
 from tests.rigs.marks import rest_slow
 from tests.soak.system import maps

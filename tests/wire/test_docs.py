@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from plumtree_quic import messages
 from plumtree_quic.net.link import CloseCode
-from plumtree_quic.security import key_wrap
+from plumtree_quic.security.private import key_wrap
 from plumtree_quic.wire import (
     bundles,
     calls,

@@ -14,7 +14,7 @@ from plumtree_quic.driver.publish.batch import Batch
 from plumtree_quic.errors import WireError
 from plumtree_quic.messages.broadcast import Gossip
 from plumtree_quic.messages.link import Lane
-from plumtree_quic.security.decryption import DecryptionKey
+from plumtree_quic.security.private.decryption import DecryptionKey
 from plumtree_quic.wire.keys import MAX_GRANT_BYTES
 from tests.rigs.wire_examples import ALPHA, KEY_A, SEALED_BUNDLE, SEALED_CHUNK, TOPIC_KEY, TRACE
 

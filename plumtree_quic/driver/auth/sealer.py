@@ -17,8 +17,8 @@ from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.messages.keys import Audience, KeyRef, Provenance
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.net.interface import LinkProtocol
-from plumtree_quic.security.audiences import audience_for
-from plumtree_quic.security.keyring import KEY_LIFETIME_S, Keyring, TopicKey
+from plumtree_quic.security.private.audiences import audience_for
+from plumtree_quic.security.private.keyring import KEY_LIFETIME_S, Keyring, TopicKey
 
 # Far below the limit of 2**32 encryptions with random nonces (NIST SP 800-38D, section 8.3).
 MAX_ENCRYPTIONS = 1 << 22

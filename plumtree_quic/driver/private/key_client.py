@@ -22,7 +22,7 @@ from plumtree_quic.messages.keys import KeyRef, KeyReply, KeyRequest
 from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.proto.effects import Deliver, Send
 from plumtree_quic.proto.keys.fetcher import KeyFetcher
-from plumtree_quic.security.keyring import Keyring, TopicKey
+from plumtree_quic.security.private.keyring import Keyring, TopicKey
 from plumtree_quic.store.contract import StoredBundle
 
 # A new key normally arrives within this time, even through relays. Until then, its publisher is

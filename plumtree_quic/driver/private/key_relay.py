@@ -30,8 +30,8 @@ from plumtree_quic.messages.keys import (
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.proto.effects import Send
 from plumtree_quic.proto.keys.routes import MAX_HOPS, KeyRoutes
-from plumtree_quic.security import key_wrap
-from plumtree_quic.security.keyring import Keyring
+from plumtree_quic.security.private import key_wrap
+from plumtree_quic.security.private.keyring import Keyring
 from plumtree_quic.security.signatures import SignatureKind
 from plumtree_quic.wire.relayed_keys import TOKEN_BYTES, build_key_request
 

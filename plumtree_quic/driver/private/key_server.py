@@ -8,9 +8,9 @@ from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.keys import KeyRef, KeyReply, KeyRequest
 from plumtree_quic.messages.link import Lane
-from plumtree_quic.security import key_wrap
-from plumtree_quic.security.keyring import Keyring, TopicKey
-from plumtree_quic.security.release import release_refusal
+from plumtree_quic.security.private import key_wrap
+from plumtree_quic.security.private.keyring import Keyring, TopicKey
+from plumtree_quic.security.private.release import release_refusal
 
 # How many of a peer's requests for unknown keys are remembered. The peer repeats the others.
 MAX_DEFERRED_REQUESTS = 256

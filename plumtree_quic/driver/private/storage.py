@@ -1,6 +1,6 @@
 """Connects the keys of private topics to a node's store, which may not support them."""
 
-from plumtree_quic.security.keyring import Keyring
+from plumtree_quic.security.private.keyring import Keyring
 from plumtree_quic.store.contract import KeyStore, MessageStore, Recovered
 
 

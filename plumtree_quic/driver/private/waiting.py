@@ -9,7 +9,7 @@ import attrs
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.keys import KeyRef
 from plumtree_quic.messages.signed import Bundle
-from plumtree_quic.security.fair_map import FairMap
+from plumtree_quic.security.private.fair_map import FairMap
 from plumtree_quic.store.contract import StoredBundle
 
 MAX_WAITING_BYTES = 64 << 20

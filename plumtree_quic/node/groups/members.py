@@ -12,7 +12,7 @@ from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keys import Audience
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.security.policy import Policy
-from plumtree_quic.security.release import release_refusal
+from plumtree_quic.security.private.release import release_refusal
 
 logger = logging.getLogger("plumtree_quic")
 

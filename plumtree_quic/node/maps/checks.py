@@ -12,7 +12,7 @@ from plumtree_quic.messages.maps import UNKNOWN, MapEntry, MapItems, MapPage
 from plumtree_quic.node.maps.copy import MapCopy
 from plumtree_quic.proto.maps.refusals import Rejection
 from plumtree_quic.proto.maps.state import hash_of
-from plumtree_quic.security.release import release_refusal
+from plumtree_quic.security.private.release import release_refusal
 from plumtree_quic.wire.maps import change_headers
 
 

@@ -22,10 +22,10 @@ from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.keys import PUBLIC
 from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.node.pubsub.provenance import ProvenanceLog
-from plumtree_quic.security.audiences import intersect
-from plumtree_quic.security.decryption import DecryptionKey
-from plumtree_quic.security.keyring import TopicKey
 from plumtree_quic.security.policy import Policy
+from plumtree_quic.security.private.audiences import intersect
+from plumtree_quic.security.private.decryption import DecryptionKey
+from plumtree_quic.security.private.keyring import TopicKey
 from plumtree_quic.store.contract import StoredBundle
 
 Matches = Callable[[str], bool]

@@ -26,8 +26,8 @@ from plumtree_quic.errors import ConfigError, NotAllowed
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.keys import MAX_AUDIENCE_BYTES, PUBLIC, Audience, Provenance
 from plumtree_quic.messages.signed import Bundle
-from plumtree_quic.security.audiences import AudienceLog, audience_for, intersect
 from plumtree_quic.security.policy import Policy
+from plumtree_quic.security.private.audiences import AudienceLog, audience_for, intersect
 from plumtree_quic.store.contract import MessageStore, Page, StreamKey
 
 STORE_TIMEOUT_S = 2.0

@@ -30,7 +30,7 @@ from plumtree_quic.node.pubsub.chunks import (
 from plumtree_quic.node.pubsub.encryption import Decrypter
 from plumtree_quic.node.pubsub.registry import SubscriptionRegistry
 from plumtree_quic.node.pubsub.subscription import OrderedSubscription
-from plumtree_quic.security.fair_map import FairMap
+from plumtree_quic.security.private.fair_map import FairMap
 from plumtree_quic.store.contract import MessageStore, Page, StoredBundle, StreamKey
 
 

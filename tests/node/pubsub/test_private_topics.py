@@ -20,8 +20,8 @@ from plumtree_quic.driver.private import waiting
 from plumtree_quic.messages.broadcast import Chunk
 from plumtree_quic.messages.keys import Audience, KeyReply, KeyRequest
 from plumtree_quic.proto.keys import older_members
-from plumtree_quic.security import keyring
-from plumtree_quic.security.keyring import KEY_LIFETIME_S, TopicKey
+from plumtree_quic.security.private import keyring
+from plumtree_quic.security.private.keyring import KEY_LIFETIME_S, TopicKey
 from plumtree_quic.testing import cluster, fake_nodes
 from tests.rigs import inside
 from tests.rigs.nodes import RecordingDelegate, collect

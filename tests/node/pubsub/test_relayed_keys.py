@@ -12,7 +12,7 @@ from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.keys import GrantReceipt, RelayedGrant, RelayedKeyRequest
 from plumtree_quic.proto.keys import routes
-from plumtree_quic.security import key_wrap
+from plumtree_quic.security.private import key_wrap
 from plumtree_quic.security.signatures import SignatureKind
 from plumtree_quic.testing import cluster
 from plumtree_quic.wire.relayed_keys import build_key_request

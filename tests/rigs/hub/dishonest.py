@@ -13,7 +13,7 @@ import attrs
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages.keys import KeyReply, KeyRequest, RelayedGrant, RelayedKeyRequest
-from plumtree_quic.security import key_wrap
+from plumtree_quic.security.private import key_wrap
 from plumtree_quic.security.signatures import SignatureKind
 from plumtree_quic.wire.relayed_keys import TOKEN_BYTES, build_key_request
 from tests.rigs import inside

@@ -10,7 +10,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from plumtree_quic.errors import WireError
-from plumtree_quic.security.keyring import NONCE_BYTES, TopicKey
+from plumtree_quic.security.private.keyring import NONCE_BYTES, TopicKey
 
 
 @attrs.frozen

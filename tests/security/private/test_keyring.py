@@ -7,10 +7,10 @@ import pytest
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.keys import Audience, StoredKey
-from plumtree_quic.security import keyring
-from plumtree_quic.security.decryption import DecryptionKey
-from plumtree_quic.security.keyring import Keyring, TopicKey
 from plumtree_quic.security.policy import Policy
+from plumtree_quic.security.private import keyring
+from plumtree_quic.security.private.decryption import DecryptionKey
+from plumtree_quic.security.private.keyring import Keyring, TopicKey
 from tests.rigs.fuzz import mutate
 from tests.rigs.private import policy_text, read_rule
 from tests.rigs.wire_examples import ALPHA, BETA, GRANT, TOPIC_KEY

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.keys import PUBLIC, Audience, Provenance
-from plumtree_quic.security import audiences
-from plumtree_quic.security.audiences import AudienceLog, audience_for, intersect
+from plumtree_quic.security.private import audiences
+from plumtree_quic.security.private.audiences import AudienceLog, audience_for, intersect
 from plumtree_quic.security.rules import is_in_audience
 
 MEMBERS = [NodeId(f"spiffe://test/{name}") for name in ("eu-db", "eu-web", "us-db", "us-web")]

@@ -21,8 +21,8 @@ from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.keys import Audience, Grant, KeyRef, StoredKey
 from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.security.cert_cache import CLOCK_SKEW_MS
-from plumtree_quic.security.fair_map import FairMap
 from plumtree_quic.security.policy import Policy
+from plumtree_quic.security.private.fair_map import FairMap
 from plumtree_quic.wire.keys import SECRET_BYTES, TOPIC_KEY_ID_BYTES, pack_grant, read_grant
 
 # An origin stops encrypting with a key after this long.

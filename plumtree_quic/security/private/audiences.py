@@ -6,8 +6,8 @@ from plumtree_quic.config.patterns import compile_patterns
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.keys import MAX_AUDIENCE_BYTES, PUBLIC, Audience, Provenance
 from plumtree_quic.messages.signed import Range
-from plumtree_quic.security.fair_map import FairMap
 from plumtree_quic.security.policy import Policy
+from plumtree_quic.security.private.fair_map import FairMap
 
 MAX_LOG_BYTES = 16 << 20
 # The memory that a span of the log takes besides its patterns, with a topic of typical length.

@@ -1,0 +1,1 @@
+"""Private topics: their keys, encryption and decryption, and who may receive their data."""
