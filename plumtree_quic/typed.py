@@ -9,8 +9,8 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
-from plumtree_quic.api.codecs import codec_for
 from plumtree_quic.api.message import Message
+from plumtree_quic.api.payloads.codecs import codec_for
 from plumtree_quic.api.typed_functions import (
     read_parameters,
     resolve,

@@ -6,7 +6,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 import attrs
 
-from plumtree_quic.api.codecs import codec_for
+from plumtree_quic.api.payloads.codecs import codec_for
 from plumtree_quic.config.arguments import check_bytes, check_string, check_topic, invalid_argument
 from plumtree_quic.config.patterns import PatternTree
 from plumtree_quic.errors import ConfigError, InvalidPayload, MessageTooLarge, quote

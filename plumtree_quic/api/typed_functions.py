@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 from plumtree_quic.api.message import Message
-from plumtree_quic.api.type_hints import members_of
+from plumtree_quic.api.payloads.type_hints import members_of
 from plumtree_quic.concurrency.user_code import is_awaitable, name_of, signature_of
 from plumtree_quic.errors import ConfigError, InvalidPayload, RejectedPayload
 

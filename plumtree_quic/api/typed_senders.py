@@ -4,11 +4,11 @@ import functools
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from typing import Any, Generic, Protocol, TypedDict, TypeVar, Unpack, overload
 
-from plumtree_quic.api.codecs import codec_for
 from plumtree_quic.api.members import Member
-from plumtree_quic.api.serializers import has_custom_output
+from plumtree_quic.api.payloads.codecs import codec_for
+from plumtree_quic.api.payloads.serializers import has_custom_output
+from plumtree_quic.api.payloads.type_hints import members_of
 from plumtree_quic.api.subscribe import DecodingTopic, SubscriberFunction
-from plumtree_quic.api.type_hints import members_of
 from plumtree_quic.api.typed_functions import read_parameters, takes_message, with_decoding
 from plumtree_quic.concurrency.user_code import is_awaitable, name_of
 from plumtree_quic.config.arguments import check_string

@@ -6,7 +6,7 @@ import typing
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
-from plumtree_quic.api.type_hints import (
+from plumtree_quic.api.payloads.type_hints import (
     class_of,
     fields_of,
     inherited_arguments,

@@ -16,16 +16,16 @@ import math
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from plumtree_quic.api.positions import Position, Slot
-from plumtree_quic.api.round_trip import (
+from plumtree_quic.api.payloads.positions import Position, Slot
+from plumtree_quic.api.payloads.round_trip import (
     COLLECTIONS,
     SECRET_MASK,
     FieldPath,
     by_json_key,
     serialized_fields,
 )
-from plumtree_quic.api.serializers import serializers_in, serializers_of
-from plumtree_quic.api.type_hints import is_record, is_root_model
+from plumtree_quic.api.payloads.serializers import serializers_in, serializers_of
+from plumtree_quic.api.payloads.type_hints import is_record, is_root_model
 
 _BINARY = (bytes, bytearray, memoryview)
 

@@ -12,13 +12,13 @@ from typing import Any, NamedTuple
 
 import attrs
 
-from plumtree_quic.api.corruption import lost_in_json, misread
-from plumtree_quic.api.iterators import buffered, holds_iterator
-from plumtree_quic.api.json_formats import JsonFormat, format_for
-from plumtree_quic.api.positions import Position
-from plumtree_quic.api.round_trip import children
-from plumtree_quic.api.serializers import serializers_in
-from plumtree_quic.api.type_hints import UNTYPED_CONTAINERS
+from plumtree_quic.api.payloads.corruption import lost_in_json, misread
+from plumtree_quic.api.payloads.iterators import buffered, holds_iterator
+from plumtree_quic.api.payloads.json_formats import JsonFormat, format_for
+from plumtree_quic.api.payloads.positions import Position
+from plumtree_quic.api.payloads.round_trip import children
+from plumtree_quic.api.payloads.serializers import serializers_in
+from plumtree_quic.api.payloads.type_hints import UNTYPED_CONTAINERS
 from plumtree_quic.errors import ConfigError, InvalidPayload
 from plumtree_quic.system import install_hint
 

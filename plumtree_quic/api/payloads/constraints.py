@@ -3,7 +3,7 @@
 import dataclasses
 from typing import Any
 
-from plumtree_quic.api.type_hints import (
+from plumtree_quic.api.payloads.type_hints import (
     annotations_of,
     class_of,
     defaults_of,

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 import attrs
 
-from plumtree_quic.api.positions import Position, Slot
-from plumtree_quic.api.type_hints import (
+from plumtree_quic.api.payloads.positions import Position, Slot
+from plumtree_quic.api.payloads.type_hints import (
     fields_of,
     is_record,
     is_root_model,

@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 
 import attrs
 
-from plumtree_quic.api.aliases import dump_as_input
-from plumtree_quic.api.constraints import (
+from plumtree_quic.api.payloads.aliases import dump_as_input
+from plumtree_quic.api.payloads.constraints import (
     check_msgspec_can_encode,
     check_no_type_needs_pydantic_1,
     check_nothing_is_ignored,
@@ -29,8 +29,8 @@ from plumtree_quic.api.constraints import (
     has_pydantic_constraint,
     has_pydantic_type,
 )
-from plumtree_quic.api.round_trip import Comparison
-from plumtree_quic.api.type_hints import (
+from plumtree_quic.api.payloads.round_trip import Comparison
+from plumtree_quic.api.payloads.type_hints import (
     base_of,
     class_of,
     is_typed_dict,
@@ -145,7 +145,7 @@ def _pydantic_format(kind: Any) -> JsonFormat:
 
 def _checked_by_pydantic(plain: JsonFormat, kind: Any) -> JsonFormat:
     """Return `plain` with pydantic's validation added. The JSON form stays the same."""
-    from plumtree_quic.api.mirror_types import validating_reader
+    from plumtree_quic.api.payloads.mirror_types import validating_reader
 
     parse: Callable[[bytes], Any]
     if _is_scalar(kind):

@@ -4,8 +4,14 @@ import functools
 import typing
 from typing import Any
 
-from plumtree_quic.api.constraints import decorators_of, is_serializer, marks_of
-from plumtree_quic.api.type_hints import class_of, fields_of, parts_of, pydantic_fields, unwrap
+from plumtree_quic.api.payloads.constraints import decorators_of, is_serializer, marks_of
+from plumtree_quic.api.payloads.type_hints import (
+    class_of,
+    fields_of,
+    parts_of,
+    pydantic_fields,
+    unwrap,
+)
 
 
 def serializers_in(kind: Any) -> list[Any]:

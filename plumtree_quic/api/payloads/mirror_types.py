@@ -19,14 +19,14 @@ from pydantic import AfterValidator, BeforeValidator, PlainValidator, WrapValida
 from pydantic.fields import FieldInfo
 from typing_extensions import TypedDict  # before Python 3.12, pydantic rejects typing's
 
-from plumtree_quic.api.constraints import (
+from plumtree_quic.api.payloads.constraints import (
     comes_from,
     decorators_of,
     has_msgspec_constraint,
     has_pydantic_constraint,
     limits_of,
 )
-from plumtree_quic.api.type_hints import (
+from plumtree_quic.api.payloads.type_hints import (
     base_of,
     class_of,
     fields_of,

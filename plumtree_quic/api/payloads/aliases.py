@@ -3,8 +3,8 @@
 import functools
 from typing import Any
 
-from plumtree_quic.api.round_trip import children
-from plumtree_quic.api.type_hints import is_root_model, pydantic_fields
+from plumtree_quic.api.payloads.round_trip import children
+from plumtree_quic.api.payloads.type_hints import is_root_model, pydantic_fields
 
 
 def dump_as_input(adapter: Any, value: object, *, keep_output: bool = False) -> bytes:

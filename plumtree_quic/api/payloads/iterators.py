@@ -4,9 +4,9 @@ import copy
 from collections.abc import Iterator
 from typing import Any
 
-from plumtree_quic.api.round_trip import children
-from plumtree_quic.api.serializers import serializers_of
-from plumtree_quic.api.type_hints import is_record
+from plumtree_quic.api.payloads.round_trip import children
+from plumtree_quic.api.payloads.serializers import serializers_of
+from plumtree_quic.api.payloads.type_hints import is_record
 
 # An iterator class from anywhere else can have a JSON form of its own.
 _PLAIN_MODULES = ("builtins", "itertools", "pydantic_core")

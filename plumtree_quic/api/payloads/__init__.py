@@ -1,0 +1,1 @@
+"""Converts typed payloads to and from JSON, and rejects values that would not arrive intact."""
