@@ -18,8 +18,8 @@ from plumtree_quic.messages.keepers import (
     Question,
 )
 from plumtree_quic.messages.signed import Range
-from plumtree_quic.proto.groups.peer import size_of
 from plumtree_quic.proto.groups.replica import ROOM_SHARE, Replica
+from plumtree_quic.proto.groups.sets import size_of
 from plumtree_quic.rates import TokenBucket
 
 # Several keepers can be told of the same room, so their bundles are refused beyond this share.

@@ -16,6 +16,10 @@ from plumtree_quic.proto.groups.sets import SeqSets
 PAGE_BYTES = 40_000
 # How many messages are examined at a time.
 SLICE_MESSAGES = 1_000
+# Gossip and the next report have this long before a bundle is forwarded to a replica that lacks it.
+FORWARD_DELAY_S = 1.0
+# Replicas reject older forwarded bundles.
+MAX_BACKLOG_AGE_S = 86_400.0
 # A forwarded bundle that the peer still lacks is sent again after this.
 REFORWARD_INTERVAL_S = 30.0
 

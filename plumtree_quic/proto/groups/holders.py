@@ -6,8 +6,8 @@ from typing import Protocol
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.groups.backlog import Backlog, Declined, Entry
-from plumtree_quic.proto.groups.peer import Peer, size_of
-from plumtree_quic.proto.groups.sets import SeqSets
+from plumtree_quic.proto.groups.peer import Peer
+from plumtree_quic.proto.groups.sets import SeqSets, size_of
 
 
 class IsKept(Protocol):

@@ -23,10 +23,9 @@ from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import MarkRanges, Positions, Process
 from plumtree_quic.messages.keepers import MAX_QUESTIONS, MAX_RANGES, Answer, Offer, Question
 from plumtree_quic.messages.signed import Range
-from plumtree_quic.proto.groups.forwarder import REFORWARD_INTERVAL_S
+from plumtree_quic.proto.groups.forwarder import FORWARD_DELAY_S, REFORWARD_INTERVAL_S
 from plumtree_quic.proto.groups.ledger import Ledger, TopicIndex
 from plumtree_quic.proto.groups.ownership import owner_of
-from plumtree_quic.proto.groups.replica import FORWARD_DELAY_S
 from plumtree_quic.proto.groups.sets import SeqSets
 
 POLL_INTERVAL_S = 0.25

@@ -17,8 +17,7 @@ from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Mark, MarkRanges, Process, Suspicion
 from plumtree_quic.messages.keepers import MAX_RANGES, Progress, SavedLedger, Shape
 from plumtree_quic.messages.signed import Range
-from plumtree_quic.proto.groups.peer import size_of
-from plumtree_quic.proto.groups.sets import SeqSets
+from plumtree_quic.proto.groups.sets import SeqSets, size_of
 
 # After a crash, this many of the oldest pending messages of each stream count as taken over.
 MAX_TAKEN_OVER = 1_000

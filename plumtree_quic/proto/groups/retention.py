@@ -9,7 +9,7 @@ from typing import NamedTuple
 import attrs
 
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.proto.groups.replica import MAX_BACKLOG_AGE_S
+from plumtree_quic.proto.groups.forwarder import MAX_BACKLOG_AGE_S
 
 # Each stream has a checkpoint for every such share of the limits.
 RESOLUTION = 0.01

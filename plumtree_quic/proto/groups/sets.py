@@ -61,3 +61,8 @@ class SeqSets(defaultdict[_K, Intervals]):
             rows.append((key, ranges))
             max_ranges -= len(ranges)
         return tuple(rows)
+
+
+def size_of(ranges: Iterable[Range]) -> int:
+    """Return how many numbers disjoint ranges contain."""
+    return sum(last - first + 1 for first, last in ranges)
