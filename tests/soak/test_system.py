@@ -18,8 +18,8 @@ from plumtree_quic.node.pubsub.fifo import HoldBackQueue
 from plumtree_quic.observe.losses import LossWatch
 from plumtree_quic.proto.groups import replica
 from plumtree_quic.proto.groups.backlog import Backlog, Parcel
-from plumtree_quic.proto.groups.kept_group import KeptGroup
 from plumtree_quic.proto.groups.peer import Peer
+from plumtree_quic.proto.keepers.kept_group import KeptGroup
 from plumtree_quic.security.private import key_wrap, release
 from plumtree_quic.security.private.keyring import Keyring, TopicKey
 from plumtree_quic.store.memory import MemoryStore

@@ -13,8 +13,8 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.node.groups.keeper import Keeper
-from plumtree_quic.proto.groups.kept_group import DROPPED, POLL_INTERVAL_S, KeptGroup
-from plumtree_quic.proto.groups.ledger import Ledger
+from plumtree_quic.proto.keepers.kept_group import DROPPED, POLL_INTERVAL_S, KeptGroup
+from plumtree_quic.proto.keepers.ledger import Ledger
 
 # The delay between the questions doubles from this.
 INITIAL_DELAY_S = 0.001

@@ -17,9 +17,9 @@ from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.proto.broadcast import cache
 from plumtree_quic.proto.groups.forwarder import MAX_BACKLOG_AGE_S
-from plumtree_quic.proto.groups.ledger import TopicIndex
-from plumtree_quic.proto.groups.retention import Retention, Stamp
 from plumtree_quic.proto.groups.sets import SeqSets
+from plumtree_quic.proto.keepers.ledger import TopicIndex
+from plumtree_quic.proto.keepers.retention import Retention, Stamp
 from plumtree_quic.store import memory
 from plumtree_quic.store.contract import MessageStore, Page, StoredBundle
 

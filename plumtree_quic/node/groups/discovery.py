@@ -24,7 +24,7 @@ from plumtree_quic.node.state import NodeState
 if TYPE_CHECKING:
     from plumtree_quic.node.groups.acceptance import Acceptance
     from plumtree_quic.node.groups.keeper import Keeper
-    from plumtree_quic.proto.groups.directory import Advertisers
+    from plumtree_quic.proto.keepers.directory import Advertisers
 
 logger = logging.getLogger("plumtree_quic")
 

@@ -9,13 +9,13 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.node.groups.archive import READ_RETRY_S, Archive
 from plumtree_quic.observe.application import KeptGroupStats
 from plumtree_quic.observe.callback_health import CallbackIssue
-from plumtree_quic.proto.groups.directory import (
+from plumtree_quic.proto.keepers.directory import (
     MAX_LEDGERS,
     MAX_LEDGERS_PER_IDENTITY,
     Candidate,
     Directory,
 )
-from plumtree_quic.proto.groups.kept_group import KeptGroup
+from plumtree_quic.proto.keepers.kept_group import KeptGroup
 from plumtree_quic.store.contract import MessageStore
 
 logger = logging.getLogger("plumtree_quic")

@@ -9,7 +9,7 @@ import attrs
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.keepers import SavedLedger
-from plumtree_quic.proto.groups.kept_group import KeptGroup
+from plumtree_quic.proto.keepers.kept_group import KeptGroup
 from plumtree_quic.store.contract import LedgerStore
 from plumtree_quic.wire.keepers import pack_ledger, pack_node_ids, read_ledger, read_node_ids
 

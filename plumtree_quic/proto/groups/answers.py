@@ -1,4 +1,4 @@
-"""A replica's side of the exchange with keepers. See kept_group.py for theirs."""
+"""A replica's side of the exchange with keepers. See proto/keepers/kept_group.py for theirs."""
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence

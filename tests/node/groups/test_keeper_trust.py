@@ -10,10 +10,11 @@ from plumtree_quic import HandlerBusy, MemoryStore, PlumtreeConfig, wire
 from plumtree_quic.messages.groups import ForwardedBundle, Mark, Suspicion
 from plumtree_quic.messages.keepers import KEEP_PREFIX, Question
 from plumtree_quic.node.groups import offers
-from plumtree_quic.proto.groups import answers, directory
-from plumtree_quic.proto.groups.directory import MAX_LEDGERS_PER_IDENTITY
-from plumtree_quic.proto.groups.ledger import Ledger
+from plumtree_quic.proto.groups import answers
 from plumtree_quic.proto.groups.witnesses import MAX_WAIT_S
+from plumtree_quic.proto.keepers import directory
+from plumtree_quic.proto.keepers.directory import MAX_LEDGERS_PER_IDENTITY
+from plumtree_quic.proto.keepers.ledger import Ledger
 from plumtree_quic.security.signatures import SignatureKind
 from plumtree_quic.testing import cluster
 from plumtree_quic.wire.keepers import pack_answer

@@ -16,9 +16,9 @@ from plumtree_quic import (
 )
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.keepers import MAX_FORMER_IDS, Answer, Shape
-from plumtree_quic.proto.groups.kept_group import KeptGroup
-from plumtree_quic.proto.groups.ledger import Ledger
 from plumtree_quic.proto.groups.sets import SeqSets
+from plumtree_quic.proto.keepers.kept_group import KeptGroup
+from plumtree_quic.proto.keepers.ledger import Ledger
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.durable import Shop, kept, key_of, logged, problems, refusal
@@ -576,7 +576,7 @@ async def test_keeper_that_is_named_while_it_loads_a_ledger_keeps_all_messages(m
 
 @virtual
 async def test_replica_cannot_keep_unlimited_expired_messages_pending(monkeypatch):
-    monkeypatch.setattr("plumtree_quic.proto.groups.kept_group.MAX_HELD_RANGES", 5)
+    monkeypatch.setattr("plumtree_quic.proto.keepers.kept_group.MAX_HELD_RANGES", 5)
     async with cluster(1) as net:
         shop = Shop(net, call_s=1_000)
         web = await shop.open(store=None)

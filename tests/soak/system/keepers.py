@@ -8,7 +8,7 @@ from math import inf
 
 import attrs
 
-from plumtree_quic.proto.groups.kept_group import CALL_TIMEOUT_S
+from plumtree_quic.proto.keepers.kept_group import CALL_TIMEOUT_S
 from tests.soak.system.history import GROUP, REJOIN_S, WITNESS
 from tests.soak.system.plan import ARCHIVE
 from tests.soak.system.sites import has_path

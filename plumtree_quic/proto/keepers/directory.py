@@ -13,8 +13,8 @@ from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keepers import SavedLedger, Shape
 from plumtree_quic.proto.groups.forwarder import MAX_BACKLOG_AGE_S
-from plumtree_quic.proto.groups.kept_group import KeptGroup
-from plumtree_quic.proto.groups.ledger import Ledger
+from plumtree_quic.proto.keepers.kept_group import KeptGroup
+from plumtree_quic.proto.keepers.ledger import Ledger
 
 MAX_LEDGERS = 256
 MAX_LEDGERS_PER_IDENTITY = 16

@@ -1,4 +1,4 @@
-"""A keeper's side of the exchange with one durable group. See answers.py for the replicas' side.
+"""A keeper's side of the exchange with one durable group. proto/groups/answers.py is the other.
 
 The keeper talks to one replica at a time, its target, and follows these rules:
 
@@ -24,9 +24,9 @@ from plumtree_quic.messages.groups import MarkRanges, Positions, Process
 from plumtree_quic.messages.keepers import MAX_QUESTIONS, MAX_RANGES, Answer, Offer, Question
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.groups.forwarder import FORWARD_DELAY_S, REFORWARD_INTERVAL_S
-from plumtree_quic.proto.groups.ledger import Ledger, TopicIndex
 from plumtree_quic.proto.groups.ownership import owner_of
 from plumtree_quic.proto.groups.sets import SeqSets
+from plumtree_quic.proto.keepers.ledger import Ledger, TopicIndex
 
 POLL_INTERVAL_S = 0.25
 CALL_TIMEOUT_S = 3.0

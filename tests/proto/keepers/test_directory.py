@@ -8,10 +8,10 @@ from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Mark, Suspicion
 from plumtree_quic.messages.keepers import Answer, Progress, Shape
-from plumtree_quic.proto.groups import kept_group, ledger
-from plumtree_quic.proto.groups.directory import MAX_LEDGERS_PER_IDENTITY, Directory
-from plumtree_quic.proto.groups.ledger import Ledger
 from plumtree_quic.proto.groups.sets import SeqSets
+from plumtree_quic.proto.keepers import kept_group, ledger
+from plumtree_quic.proto.keepers.directory import MAX_LEDGERS_PER_IDENTITY, Directory
+from plumtree_quic.proto.keepers.ledger import Ledger
 
 HANDLER = "keep:g:00000000"
 STREAM = (b"web", 1)
@@ -53,7 +53,7 @@ def test_newest_replica_decides_whom_its_identity_admits(order):
 
 
 def test_ledgers_are_limited_in_total(monkeypatch):
-    monkeypatch.setattr("plumtree_quic.proto.groups.directory.MAX_LEDGERS", 2)
+    monkeypatch.setattr("plumtree_quic.proto.keepers.directory.MAX_LEDGERS", 2)
     directory = Directory(STREAM[0])
     for name in "cba":
         greet(directory, name)
