@@ -15,8 +15,8 @@ from plumtree_quic.observe.measures import Measures
 
 if TYPE_CHECKING:
     from plumtree_quic.driver.driver import Driver
-    from plumtree_quic.node.groups.acceptance import Acceptance
     from plumtree_quic.node.instance import InstanceSlot
+    from plumtree_quic.node.keepers.acceptance import Acceptance
     from plumtree_quic.node.supervisor import SupervisedTask
     from plumtree_quic.store.contract import MessageStore
 

@@ -10,7 +10,7 @@ from plumtree_quic.driver.private.key_relay import KeyRelay
 from plumtree_quic.driver.private.key_server import KeyServer
 from plumtree_quic.messages.maps import Attribution
 from plumtree_quic.node.groups import group, parcels
-from plumtree_quic.node.groups.keeper import Keeper
+from plumtree_quic.node.keepers.keeper import Keeper
 from plumtree_quic.node.maps.checks import EntryChecks
 from plumtree_quic.node.maps.copy import MapCopy
 from plumtree_quic.node.pubsub.encryption import Decrypter

@@ -224,7 +224,7 @@ async def test_messages_that_expire_while_their_keeper_is_down_are_counted(count
 
 @virtual
 async def test_messages_that_replicas_would_reject_as_a_day_old_are_counted(monkeypatch):
-    for module in ("proto.keepers.retention", "node.groups.archive", "node.groups.parcels"):
+    for module in ("proto.keepers.retention", "node.keepers.archive", "node.groups.parcels"):
         monkeypatch.setattr(f"plumtree_quic.{module}.MAX_BACKLOG_AGE_S", 100.0)
     async with cluster(1) as net:
         shop = Shop(net)

@@ -8,7 +8,7 @@ from plumtree_quic import MemoryStore, SqliteStore
 from plumtree_quic.store.contract import Page
 from plumtree_quic.testing import cluster
 from plumtree_quic.typed import typed
-from tests.node.groups.test_keepers import PlainStore, private, stop  # noqa: F401
+from tests.node.keepers.test_keepers import PlainStore, private, stop  # noqa: F401
 from tests.rigs import inside
 from tests.rigs.durable import Shop, kept, number_of, problems, refusal
 from tests.rigs.private import payloads, policy_text, quiet_config, take_all, virtual

@@ -22,8 +22,8 @@ from plumtree_quic.node.rpc.requests import Requests
 from plumtree_quic.node.state import NodeState
 
 if TYPE_CHECKING:
-    from plumtree_quic.node.groups.acceptance import Acceptance
-    from plumtree_quic.node.groups.keeper import Keeper
+    from plumtree_quic.node.keepers.acceptance import Acceptance
+    from plumtree_quic.node.keepers.keeper import Keeper
     from plumtree_quic.proto.keepers.directory import Advertisers
 
 logger = logging.getLogger("plumtree_quic")
@@ -66,7 +66,7 @@ class Discovery:
             self._start_keeper()
 
     def _start_keeper(self) -> Keeper:
-        from plumtree_quic.node.groups.keeper import Keeper
+        from plumtree_quic.node.keepers.keeper import Keeper
 
         if self.keeper is None:
             store = self._state.store
@@ -143,7 +143,7 @@ class Discovery:
 
     def acceptance(self) -> Acceptance:
         """Return what `Receipt.accepted_by` needs. Raises NodeClosed."""
-        from plumtree_quic.node.groups.acceptance import Acceptance
+        from plumtree_quic.node.keepers.acceptance import Acceptance
 
         self._state.driver()
         return Acceptance(self.keeper or self._start_keeper(), self._streams, self._state.driver)

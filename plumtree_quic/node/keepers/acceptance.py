@@ -12,7 +12,7 @@ from plumtree_quic.driver.streams import Streams
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.node.groups.keeper import Keeper
+from plumtree_quic.node.keepers.keeper import Keeper
 from plumtree_quic.proto.keepers.kept_group import DROPPED, POLL_INTERVAL_S, KeptGroup
 from plumtree_quic.proto.keepers.ledger import Ledger
 

@@ -24,10 +24,10 @@ from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keepers import MAX_FORMER_IDS, Answer, Offer
-from plumtree_quic.node.groups.archive import Archive
-from plumtree_quic.node.groups.courier import Courier
-from plumtree_quic.node.groups.keeper_health import KeeperHealth
-from plumtree_quic.node.groups.saved_ledgers import SavedLedgers
+from plumtree_quic.node.keepers.archive import Archive
+from plumtree_quic.node.keepers.courier import Courier
+from plumtree_quic.node.keepers.keeper_health import KeeperHealth
+from plumtree_quic.node.keepers.saved_ledgers import SavedLedgers
 from plumtree_quic.node.rpc.requests import OutgoingRequest, Requests
 from plumtree_quic.node.supervisor import SupervisedTask
 from plumtree_quic.proto.groups.sets import SeqSets, size_of

@@ -6,7 +6,7 @@ from collections import defaultdict
 import attrs
 
 from plumtree_quic.ids import NodeId
-from plumtree_quic.node.groups.archive import READ_RETRY_S, Archive
+from plumtree_quic.node.keepers.archive import READ_RETRY_S, Archive
 from plumtree_quic.observe.application import KeptGroupStats
 from plumtree_quic.observe.callback_health import CallbackIssue
 from plumtree_quic.proto.keepers.directory import (
