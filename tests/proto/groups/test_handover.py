@@ -1,0 +1,136 @@
+"""Hand-over, in random histories of two to four replicas. The invariant:
+
+Whenever a leaving replica stops, each message that it was responsible for is done, held by a
+remaining replica, retained by a keeper, or counted as lost.
+
+`Group` asserts it at every stop.
+"""
+
+import contextlib
+from random import Random
+
+import pytest
+
+from plumtree_quic.proto.groups.replica import SILENCE_S
+from tests.rigs.replicas import Group
+
+NAMES = "abcdefgh"
+MAX_ALIVE = 4
+SEEDS_PER_TEST = 250
+# The relative frequencies of the steps. Each history scales them again, and omits some.
+ROUTINE = {
+    "publish": 4,
+    "release": 1,
+    "take": 4,
+    "finish": 3,
+    "report": 8,
+    "exchange": 6,
+    "wait": 2,
+    "learn": 3,
+    "join": 1,
+    "leave": 2,
+    "try_to_stop": 3,
+}
+FAULTS = {"crash": 1, "stop_calls": 1, "time_out": 1}
+
+
+def random_step(rng, group, step, has_faults):
+    """Return the arguments for a step, or None if it is not possible now."""
+
+    def some(names, share):
+        return "".join(each for each in names if rng.random() < share)
+
+    alive = group.alive
+    name = rng.choice(list(alive))
+    match step:
+        case "publish":
+            declined_by = some(NAMES, rng.choice([0, 0, 0.4]) if has_faults else 0)
+            key = b"%d" % rng.randrange(4)
+            return some(alive, 0.6), key, rng.randrange(2), declined_by, some(alive, 0.2)
+        case "finish":
+            return name, rng.random() < 0.7
+        case "report" if group.in_flight:
+            fate = rng.choice(["delivered"] * 4 + ["lost", "unacknowledged", "late"])
+            return *rng.choice(group.in_flight)[:2], fate
+        case "exchange":
+            return (some(group.hosts, 0.8),)
+        case "wait":
+            return (SILENCE_S + 1 if has_faults and rng.random() < 0.1 else 0.6,)
+        case "learn":
+            return name, some(group.hosts, 0.7)
+        case "join" if len(alive) < MAX_ALIVE and len(group.hosts) < len(NAMES):
+            return (NAMES[len(group.hosts)],)
+        case "report" | "join":
+            return None
+        case "leave" | "try_to_stop" if not has_faults:
+            others = [each for each in alive.values() if each.name != name]
+            one_remains = any(each.state == "running" and each.replica.is_ready for each in others)
+            return (name,) if one_remains else None
+    return (name,)
+
+
+@contextlib.contextmanager
+def random_history(seed, *, has_faults):
+    """Yield a group after some random steps. A failure lists them."""
+    rng = Random(seed)
+    names = NAMES[: rng.randint(2, MAX_ALIVE)]
+    options = {
+        "max_messages": 3 if has_faults and rng.random() < 0.1 else 100,
+        "is_durable": rng.random() < 0.25,
+    }
+    steps = ROUTINE | FAULTS if has_faults else ROUTINE
+    weights = [each * rng.choice([0.01, 1, 1, 3]) for each in steps.values()]
+    group = Group(names, **options)
+    try:
+        for name in names:
+            group.do("take", name)  # which makes it ready
+        for step in ["publish", *rng.choices(list(steps), weights, k=rng.randint(10, 80))]:
+            if group.alive and (arguments := random_step(rng, group, step, has_faults)):
+                group.do(step, *arguments)
+        yield group
+    except Exception as error:
+        error.add_note(f"seed {seed}:\ngroup = Group({names!r}, **{options})")
+        error.add_note("\n".join(f"group.do{each}" for each in group.history))
+        raise
+
+
+def run_until_idle(group):
+    """Let every call succeed, on a perfect network."""
+    for _ in range(100):
+        group.do("settle", 1)
+        for name, host in group.alive.items():
+            for step in ("release", "take", "finish"):
+                group.do(step, name)
+            if host.state == "leaving":
+                group.do("try_to_stop", name)
+        if not any(host.state == "leaving" or host.jobs for host in group.alive.values()):
+            return
+    raise AssertionError("a leave or a job never completes")
+
+
+def check_with_faults(seed):
+    with random_history(seed, has_faults=True) as group:
+        for name in group.alive:
+            group.do("time_out", name)
+
+
+def check_routine(seed):
+    with random_history(seed, has_faults=False) as group:
+        run_until_idle(group)
+        assert all(group.successes[job] for host in group.hosts.values() for job in host.duties)
+        assert set(group.successes.values()) <= {0, 1}
+        assert group.overlaps == []
+        assert group.reported_count == 0
+
+
+@pytest.mark.xfail(run=False, reason="leaving replicas rely on each other without confirmation")
+@pytest.mark.parametrize("first_seed", range(0, 2_000, SEEDS_PER_TEST))
+def test_no_message_is_lost_in_silence(first_seed):
+    for seed in range(first_seed, first_seed + SEEDS_PER_TEST):
+        check_with_faults(seed)
+
+
+@pytest.mark.parametrize("first_seed", range(0, 500, SEEDS_PER_TEST))
+def test_each_message_succeeds_once_without_faults_while_a_replica_remains(first_seed):
+    for seed in range(first_seed, first_seed + SEEDS_PER_TEST):
+        check_routine(seed)
