@@ -9,7 +9,6 @@ import attrs
 
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.groups import ForwardedBundle
-from plumtree_quic.node.groups.group import LINGER_S
 from plumtree_quic.proto.groups.backlog import Declined, Entry, Parcel
 from plumtree_quic.proto.groups.replica import Replica
 
@@ -309,12 +308,7 @@ class Group:
         replica = host.replica
         if host.calls or (replica.waiting_count and not host.is_stopped):
             return
-        is_last = self.is_durable and not replica.staying_peers()
-        if is_last and self.now < replica.finished_at + LINGER_S:
-            return
-        must_stay = any(map(replica.must_stay_for, host.held_back.values()))
-        is_handed_over = replica.is_backlog_held and not must_stay
-        if replica.has_informed_all and (host.is_stopped or is_handed_over):
+        if replica.may_stop(host.held_back.values(), self.now, is_stopped=host.is_stopped):
             self._stop(host)
 
     def time_out(self, name):
@@ -325,7 +319,7 @@ class Group:
         self._stop(self.hosts[name])
 
     def _stop(self, host):
-        host.replica.counts["abandoned"] += host.replica.count_stranded()
+        host.replica.counts["abandoned"] += host.replica.count_lost(in_transit=())
         host.state = "left"
         for job in host.duties:
             if self.successes[job] or (self.is_durable and job.publisher == 1):

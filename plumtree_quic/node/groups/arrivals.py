@@ -8,7 +8,7 @@ import attrs
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.driver.streams import Streams
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.node.groups.feed import InTransit
+from plumtree_quic.proto.groups.members import InTransit
 
 
 @attrs.frozen

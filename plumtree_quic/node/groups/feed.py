@@ -1,7 +1,7 @@
 """A group's subscription, which passes on each message together with its signed bundle."""
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from plumtree_quic.api.message import Gap, Message
 from plumtree_quic.api.subscribe import WhenFull
@@ -12,18 +12,10 @@ from plumtree_quic.node.pubsub.chunks import DroppedMessage
 from plumtree_quic.node.pubsub.fifo import ExpectsEarlier, MissingRange
 from plumtree_quic.node.pubsub.subscription import OrderedSubscription
 from plumtree_quic.proto.groups.backlog import Parcel
+from plumtree_quic.proto.groups.members import InTransit
 from plumtree_quic.store.contract import StoredBundle
 
 MakeParcel = Callable[[Sequence[StoredBundle], Sequence[Message], float], Parcel | None]
-
-
-class InTransit(NamedTuple):
-    """Messages that have begun to arrive, but are not in the backlog yet."""
-
-    stream: Process
-    first: int
-    message_count: int
-    is_incomplete: bool = False
 
 
 class Feed(OrderedSubscription):

@@ -1,7 +1,7 @@
 """What the group protocol needs to know about its node and the cluster."""
 
 from collections.abc import Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.groups import Process
@@ -31,6 +31,15 @@ class Members(Protocol):
 
     def may_receive(self, member: NodeId, topic: str, audience: Audience) -> bool:
         """Whether a private message that was written for `audience` may go to the member."""
+
+
+class InTransit(NamedTuple):
+    """Messages that have begun to arrive, but are not in the backlog yet."""
+
+    stream: Process
+    first: int
+    message_count: int
+    is_incomplete: bool = False
 
 
 class Arrivals(Protocol):

@@ -119,7 +119,7 @@ def test_results_survive_lost_reports_and_span_several():
     for tenth in range(11, 40):
         exchange(replicas, tenth / 10, loses=lambda report: report.counter % 3 == 0)
         handled += work_off(replicas[B], tenth / 10)
-    assert replicas[A].has_informed_all
+    assert replicas[A].may_stop((), 4.0, is_stopped=False)
     assert sorted(handled) == list(range(1, 4_001))
 
 

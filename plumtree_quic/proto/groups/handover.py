@@ -1,0 +1,160 @@
+"""Hand-over: when a leaving replica may stop, and what is lost if it does (rule 4 in replica.py).
+
+Invariant: whenever a leaving replica stops, each message that it was responsible for is done, held
+by a remaining replica, retained by a keeper, or counted as lost.
+
+A replica is responsible for the messages that arrived before it closed its subscription, and for
+those that a joining replica may have missed. The others reach the remaining replicas by gossip.
+
+A holder counts only once it has confirmed the leave, because it may have crashed earlier. If it
+crashes after that, rule 5 applies. Losses can be overcounted.
+
+node/shutdown.py waits for `may_stop` until its deadlines pass, and then reports `count_lost`.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from math import inf
+
+import attrs
+
+from plumtree_quic.ids import MemberKey
+from plumtree_quic.proto.groups.assigner import Assigner
+from plumtree_quic.proto.groups.backlog import Backlog, Entry, Parcel
+from plumtree_quic.proto.groups.holders import IsKept, unheld_entries
+from plumtree_quic.proto.groups.members import InTransit
+from plumtree_quic.proto.groups.peer import Peer
+
+# How long the last replicas of a durable group stay, so that keepers ask for their last results.
+LINGER_S = 0.75
+
+
+@attrs.define(eq=False, repr=False)
+class Handover:
+    """The hand-over of one replica.
+
+    In every method, `peers` are the other active replicas, `version` is `Replica.version`, and
+    `held_back` are the parcels that wait for FIFO order, and so are not in the backlog yet.
+    """
+
+    _assigner: Assigner
+    _is_kept: IsKept
+    _is_durable: bool
+    # The view in which the replica announced that it is leaving, or 0.
+    _leaving_view: int = 0
+    # The replica is responsible for the messages that had arrived by this time.
+    _responsible_until: float = inf
+    # The epoch and number of each publisher's last waiting message when the subscription closed.
+    _last_waiting: dict[MemberKey, tuple[int, int]] = attrs.field(factory=dict)
+
+    # --- responsibility ---------------------------------------------------------------------------
+
+    def begin(self, view: int, now: float) -> None:
+        """Note that the replica announces its leave in `view`."""
+        self._leaving_view = view
+        self._responsible_until = now
+
+    def ignore_later_messages(
+        self, backlog: Backlog, held_back: Iterable[Parcel], now: float
+    ) -> None:
+        """Start no message that arrives from now on, unless it precedes one that is waiting.
+
+        The others are kept only for replicas that lack them.
+        """
+        if self._assigner.arrived_by != inf:
+            return
+        self._assigner.arrived_by = now
+        self._responsible_until = now
+        waiting = [(each.stream, each.first) for each in held_back]
+        for stream, state in backlog.streams.items():
+            if state.parcels.held:
+                waiting.append((stream, state.parcels.held.highest))
+        for (origin, epoch), seq in sorted(waiting):
+            self._last_waiting[origin] = (epoch, seq)
+
+    def on_parcel(self, parcel: Parcel) -> None:
+        """Take responsibility for a late parcel if it precedes a message that is waiting."""
+        origin, epoch = parcel.stream
+        if (epoch, parcel.first) < self._last_waiting.get(origin, (0, 0)):
+            parcel.backdate(self._assigner.arrived_by)
+
+    def on_horizon_reached(self, now: float) -> None:
+        """Take responsibility for the messages that a joining replica may have missed."""
+        if self._leaving_view:
+            self._responsible_until = now
+
+    # --- stopping ---------------------------------------------------------------------------------
+
+    def flush(self, backlog: Backlog, peers: Sequence[Peer], version: int, now: float) -> None:
+        """Queue the last results and the backlog for each peer. Call this while no call runs."""
+        for peer in peers:
+            if peer.latest and peer.flushed_version != version:
+                peer.flushed_version = version
+                peer.is_urgent = True
+                peer.flush_delayed()
+                peer.queue_parcels(backlog, now, now)
+
+    def may_stop(
+        self,
+        backlog: Backlog,
+        peers: Sequence[Peer],
+        held_back: Iterable[Parcel],
+        now: float,
+        *,
+        version: int,
+        finished_at: float,
+        is_stopped: bool,
+    ) -> bool:
+        """Whether a leaving replica that has no more calls to make may stop.
+
+        Every peer must have received the `flush`, and every message needs a holder. `is_stopped`
+        means that the deadline for the backlog has passed, which ends the wait for holders.
+        `finished_at` is when the group last finished a message.
+        """
+        staying = _staying(peers)
+        if self._is_durable and not staying and now < finished_at + LINGER_S:
+            return False
+        if any(peer.informed_version != version for peer in peers):
+            return False
+        if is_stopped:
+            return True
+        if any(self._unheld(backlog, peers)):
+            return False
+        return not any(self._must_stay_for(parcel, staying) for parcel in held_back)
+
+    def count_lost(
+        self, backlog: Backlog, peers: Sequence[Peer], in_transit: Iterable[InTransit]
+    ) -> int:
+        """Return how many messages would be lost if the replica stopped now."""
+        staying = _staying(peers)
+        if staying and not self._leaving_view:
+            return 0  # the node was aborted, and they take over as after a crash
+        unheld = set(self._unheld(backlog, peers))
+        unkept = {stream for stream in backlog.streams if not self._is_kept(stream)}
+        entries = (each for each in backlog.entries if each.stream in unkept)
+        count = sum(each in unheld or not self._assigner.has_other_owner(each) for each in entries)
+        # Messages in transit also reach the staying replicas, unless those joined too late.
+        if not staying or any(peer.horizon or peer.has_skipped_horizon for peer in staying):
+            count += sum(
+                each.message_count for each in in_transit if not self._is_kept(each.stream)
+            )
+        return count
+
+    def _unheld(self, backlog: Backlog, peers: Sequence[Peer]) -> Iterator[Entry]:
+        """Yield the messages that the replica is responsible for, and that still need a holder."""
+        if not (staying := _staying(peers)):
+            return
+        # A replica that has not answered since this one began to leave may have crashed.
+        holders = [peer for peer in staying if peer.confirmed_view >= self._leaving_view]
+        for entry in unheld_entries(backlog, holders):
+            if entry.arrived_at <= self._responsible_until:
+                yield entry
+
+    def _must_stay_for(self, parcel: Parcel, staying: Sequence[Peer]) -> bool:
+        """Whether the replica will have to handle or forward a parcel that is held back."""
+        if not parcel.entries or parcel.arrived_at > self._responsible_until:
+            return False
+        return all(peer.lacks(parcel.stream, parcel.first, parcel.last) for peer in staying)
+
+
+def _staying(peers: Sequence[Peer]) -> list[Peer]:
+    return [peer for peer in peers if not peer.is_leaving]
