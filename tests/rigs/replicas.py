@@ -18,10 +18,6 @@ STREAMS = [(member_key(each), 1) for each in PUBLISHERS]
 CONCURRENCY = 2
 
 
-def id_of(name):
-    return NodeId(f"spiffe://shop/billing#{name}")
-
-
 @attrs.frozen
 class Job:
     """A message. The replicas in `declined_by` cannot decrypt it."""
@@ -49,14 +45,16 @@ class Host:
         state: "running", "leaving", "left" or "crashed".
         members: the ID and state of each process, as far as this node knows.
         duties: the jobs that it must account for when it stops.
+        inherited: the jobs that it held when a replica that had them as duties stopped.
         heard_leaving: the hosts that have told it that they are leaving.
+        was_misled: whether it stopped while it wrongly expected another replica to stay.
         is_closed: whether it takes no responsibility for later messages.
         is_stopped: whether it starts no more calls.
     """
 
     def __init__(self, name, max_messages, is_durable):
         self.name = name
-        self.id = id_of(name)
+        self.id = NodeId(f"spiffe://shop/billing#{name}")
         self.process = (member_key(self.id), 1)
         self.state = "running"
         self.members = {}
@@ -64,7 +62,9 @@ class Host:
         self.held_back = {}
         self.calls = {}
         self.duties = set()
+        self.inherited = set()
         self.heard_leaving = set()
+        self.was_misled = False
         self.is_closed = False
         self.is_stopped = False
         self.replica = Replica(
@@ -86,6 +86,18 @@ class Host:
     @property
     def jobs(self):
         return {entry.message for entry in self.replica.backlog.entries}
+
+    def wrongly_expects_to_stay(self, other):
+        """Whether `other` confirmed this host's leave, and then crashed or left unnoticed."""
+        has_news = other in self.heard_leaving or self.is_gone(other.process)
+        return self in other.heard_leaving and other.state != "running" and not has_news
+
+    def may_rely_on(self, holder):
+        """Whether a holder is alive, or has failed this host in a way that it cannot detect."""
+        if holder.is_alive:
+            return True
+        has_failed = holder.state == "crashed" or holder.was_misled
+        return has_failed and self in holder.heard_leaving
 
     def _state_of(self, process):
         return self.members.get(process, (None, "unknown"))[1]
@@ -321,17 +333,13 @@ class Group:
     def _stop(self, host):
         host.replica.counts["abandoned"] += host.replica.count_lost(in_transit=())
         host.state = "left"
-        for job in host.duties:
+        host.was_misled = any(host.wrongly_expects_to_stay(each) for each in self.hosts.values())
+        for job in host.duties if host.was_misled else host.duties | host.inherited:
             if self.successes[job] or (self.is_durable and job.publisher == 1):
                 continue
             holders = [each for each in self.hosts.values() if job in each.jobs]
-            heirs = [each for each in holders if each.is_alive]
-            for heir in heirs:
-                heir.duties.add(job)
-            if not heirs and not self._is_lost_in_a_crash(host, holders):
+            for holder in holders:
+                holder.inherited.add(job)
+            if not any(host.may_rely_on(each) for each in holders):
                 self.lost.add(job)
         assert len(self.lost) <= self.reported_count, f"{host.name} lost jobs in silence"
-
-    def _is_lost_in_a_crash(self, host, holders):
-        """Whether a holder crashed after it had heard that `host` is leaving."""
-        return any(each.state == "crashed" and host in each.heard_leaving for each in holders)

@@ -4,10 +4,12 @@ Invariant: whenever a leaving replica stops, each message that it was responsibl
 by a remaining replica, retained by a keeper, or counted as lost.
 
 A replica is responsible for the messages that arrived before it closed its subscription, and for
-those that a joining replica may have missed. The others reach the remaining replicas by gossip.
+those that a joining replica may have missed. Later ones reach the staying replicas by gossip. If
+every replica is leaving, a message's holder must be its owner, which handles or counts it.
 
-A holder counts only once it has confirmed the leave, because it may have crashed earlier. If it
-crashes after that, rule 5 applies. Losses can be overcounted.
+A holder counts only once it has confirmed the leave, because it may have crashed or stopped
+earlier. It can still fail unnoticed after that: it crashes, or it is leaving too and relies on a
+third replica that no longer stays. Conversely, losses can be overcounted.
 
 node/shutdown.py waits for `may_stop` until its deadlines pass, and then reports `count_lost`.
 """
@@ -72,15 +74,18 @@ class Handover:
             self._last_waiting[origin] = (epoch, seq)
 
     def on_parcel(self, parcel: Parcel) -> None:
-        """Take responsibility for a late parcel if it precedes a message that is waiting."""
+        """Take responsibility for a late parcel that precedes or duplicates a waiting one."""
         origin, epoch = parcel.stream
-        if (epoch, parcel.first) < self._last_waiting.get(origin, (0, 0)):
+        if (epoch, parcel.first) <= self._last_waiting.get(origin, (0, 0)):
             parcel.backdate(self._assigner.arrived_by)
 
     def on_horizon_reached(self, now: float) -> None:
         """Take responsibility for the messages that a joining replica may have missed."""
         if self._leaving_view:
             self._responsible_until = now
+
+    def _is_responsible_for(self, item: Entry | Parcel) -> bool:
+        return item.arrived_at <= self._responsible_until
 
     # --- stopping ---------------------------------------------------------------------------------
 
@@ -117,7 +122,11 @@ class Handover:
             return False
         if is_stopped:
             return True
-        if any(self._unheld(backlog, peers)):
+        unheld = self._unheld(backlog, peers)
+        if not staying:
+            # Otherwise the last replicas would wait for each other for as long as messages arrive.
+            unheld = filter(self._is_responsible_for, unheld)
+        if any(unheld):
             return False
         return not any(self._must_stay_for(parcel, staying) for parcel in held_back)
 
@@ -140,18 +149,26 @@ class Handover:
         return count
 
     def _unheld(self, backlog: Backlog, peers: Sequence[Peer]) -> Iterator[Entry]:
-        """Yield the messages that the replica is responsible for, and that still need a holder."""
-        if not (staying := _staying(peers)):
-            return
-        # A replica that has not answered since this one began to leave may have crashed.
-        holders = [peer for peer in staying if peer.confirmed_view >= self._leaving_view]
-        for entry in unheld_entries(backlog, holders):
-            if entry.arrived_at <= self._responsible_until:
-                yield entry
+        """Yield the messages that should have a holder among the peers, but have none."""
+        staying = _staying(peers)
+        if holders := self._confirmed(staying):
+            yield from filter(self._is_responsible_for, unheld_entries(backlog, holders))
+        elif staying:
+            yield from backlog.entries  # later ones too: gossip may have no replica left to reach
+        else:
+            # A leaving replica handles or counts only its own share, so only the owner will do.
+            for peer in peers:
+                for entry in unheld_entries(backlog, self._confirmed([peer])):
+                    if self._assigner.owner_of(entry) == peer.node_id:
+                        yield entry
+
+    def _confirmed(self, peers: Sequence[Peer]) -> list[Peer]:
+        """Omit the peers that have not confirmed the leave. They may have crashed or stopped."""
+        return [peer for peer in peers if peer.confirmed_view >= self._leaving_view]
 
     def _must_stay_for(self, parcel: Parcel, staying: Sequence[Peer]) -> bool:
         """Whether the replica will have to handle or forward a parcel that is held back."""
-        if not parcel.entries or parcel.arrived_at > self._responsible_until:
+        if not (parcel.entries and self._is_responsible_for(parcel)):
             return False
         return all(peer.lacks(parcel.stream, parcel.first, parcel.last) for peer in staying)
 

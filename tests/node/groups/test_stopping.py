@@ -143,6 +143,16 @@ async def test_replica_that_leaves_during_a_partition_reports_its_backlog():
         assert owner.losses["group_dropped_abandoned"] == 3
 
 
+@virtual
+async def test_last_replica_reports_the_share_of_a_draining_one_that_has_just_crashed():
+    async with cluster(1, config=PlumtreeConfig(shutdown_timeout=1.0)) as net:
+        owner, other, _ = await running_pair(net, is_open=False)
+        await owner.node.drain()
+        net.crash(owner.node)
+        await other.stop()
+        assert other.losses == {"group_dropped_abandoned": 3}
+
+
 @pytest.mark.parametrize("options", [{}, {"concurrency": 3}])
 @virtual
 async def test_subscriber_without_a_group_reports_what_it_abandons(options):

@@ -11,7 +11,9 @@ from random import Random
 
 import pytest
 
+from plumtree_quic.proto.groups.handover import Handover
 from plumtree_quic.proto.groups.replica import SILENCE_S
+from tests.rigs.marks import rest_slow
 from tests.rigs.replicas import Group
 
 NAMES = "abcdefgh"
@@ -32,6 +34,7 @@ ROUTINE = {
     "try_to_stop": 3,
 }
 FAULTS = {"crash": 1, "stop_calls": 1, "time_out": 1}
+KEY_OF_B = b"a"  # among a, b and c; see test_hash_never_changes
 
 
 def random_step(rng, group, step, has_faults):
@@ -123,14 +126,88 @@ def check_routine(seed):
         assert group.reported_count == 0
 
 
-@pytest.mark.xfail(run=False, reason="leaving replicas rely on each other without confirmation")
-@pytest.mark.parametrize("first_seed", range(0, 2_000, SEEDS_PER_TEST))
+@pytest.mark.parametrize("first_seed", rest_slow(range(0, 2_000, SEEDS_PER_TEST), 2))
 def test_no_message_is_lost_in_silence(first_seed):
     for seed in range(first_seed, first_seed + SEEDS_PER_TEST):
         check_with_faults(seed)
 
 
-@pytest.mark.parametrize("first_seed", range(0, 500, SEEDS_PER_TEST))
+@pytest.mark.parametrize("first_seed", rest_slow(range(0, 500, SEEDS_PER_TEST), 1))
 def test_each_message_succeeds_once_without_faults_while_a_replica_remains(first_seed):
     for seed in range(first_seed, first_seed + SEEDS_PER_TEST):
         check_routine(seed)
+
+
+def test_histories_detect_reliance_on_an_unconfirmed_holder(monkeypatch):
+    monkeypatch.setattr(Handover, "_confirmed", lambda _, peers: peers)
+    with pytest.raises(AssertionError, match="lost jobs in silence"):
+        test_no_message_is_lost_in_silence(0)
+
+
+@pytest.mark.parametrize("end", ["crash", "try_to_stop"])
+def test_message_is_counted_if_its_leaving_owner_is_gone_before_it_confirms(end):
+    group = Group("ab")
+    group.do("publish", "ab", KEY_OF_B)
+    group.do("leave", "b")
+    group.do("settle", 1)
+    group.do(end, "b")
+    group.do("time_out", "a")
+    assert (len(group.lost), group.reported_count) == (1, 1)
+
+
+def test_message_is_counted_if_its_leaving_owner_never_receives_it():
+    group = Group("ab")
+    group.do("leave", "a")
+    group.do("leave", "b")
+    group.do("settle", 2)
+    group.do("publish", "a", KEY_OF_B)
+    group.do("try_to_stop", "a")
+    assert "a" in group.alive
+    group.do("time_out", "a")
+    assert group.reported_count == 1
+
+
+def test_last_replicas_count_a_late_message_that_its_owner_lacks_without_waiting_for_it():
+    group = Group("ab")
+    group.do("close", "a")
+    group.do("close", "b")
+    group.do("settle", 2)
+    group.do("publish", "a", KEY_OF_B)
+    group.do("try_to_stop", "a")
+    assert (list(group.alive), group.reported_count) == (["b"], 1)
+
+
+def test_idle_replica_stops_without_an_alarm_while_a_leaving_owner_works():
+    group = Group("abc")
+    group.do("publish", "abc", KEY_OF_B)
+    group.do("take", "b")
+    for name in "abc":
+        group.do("leave", name)
+    group.do("settle", 2)
+    for name in "abc":
+        group.do("try_to_stop", name)
+    assert list(group.alive) == ["b"]
+    run_until_idle(group)
+    assert (group.successes.total(), group.reported_count) == (1, 0)
+
+
+@pytest.mark.parametrize(("has_crashed", "lost_count"), [(True, 1), (False, 0)])
+def test_late_message_is_left_to_gossip_only_if_a_replica_has_confirmed(has_crashed, lost_count):
+    group = Group("ab")
+    if has_crashed:
+        group.do("crash", "b")
+    group.do("close", "a")
+    group.do("exchange", "ab")
+    group.do("publish", "ab")
+    group.do("time_out", "a")
+    assert group.reported_count == lost_count
+
+
+def test_held_back_message_still_runs_if_its_forwarded_copy_arrives_during_the_leave():
+    group = Group("ab")
+    group.do("take", "b")
+    group.publish("ab", KEY_OF_B, held_back_by="b")
+    group.do("close", "b")
+    group.do("close", "a")
+    run_until_idle(group)
+    assert (group.successes.total(), group.reported_count) == (1, 0)
