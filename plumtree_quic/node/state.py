@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from threading import get_ident
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 import attrs
 
@@ -20,6 +20,20 @@ if TYPE_CHECKING:
     from plumtree_quic.node.supervisor import SupervisedTask
     from plumtree_quic.store.contract import MessageStore
 
+Phase = Literal["new", "starting", "running", "draining", "closed"]
+"""The phase of a node's lifecycle. The transitions are:
+
+    new -> starting            `start` was called
+    starting -> new            startup failed, and can be retried
+    starting -> running        the socket is bound, and the components are built
+    running -> draining        `drain`, `leave` or `shutdown` was called
+    draining -> closed         the last step of the shutdown has begun
+    running -> closed          the node was aborted, for example by an identity conflict
+    new, starting -> closed    `shutdown` was called before the node ran
+
+`NodeState.is_stopping` and `NodeState.accepts_broadcasts` both change within "draining".
+"""
+
 
 # No slots, because a forked child replaces this object's class (see concurrency/fork.py).
 @attrs.define(eq=False, slots=False)
@@ -30,7 +44,6 @@ class NodeState:
         node_id: with instance="auto", the ID has no instance name until startup.
         slot: the port and state directory reserved for this process.
         address: the advertised "host:port", once the socket is bound.
-        phase: "new", "starting", "running", "draining" or "closed".
         loop: the node's event loop, or None before startup and after shutdown.
         conflict: the error that stopped the node, if another process took over its ID.
         measures: the histograms that the node and its driver record.
@@ -49,7 +62,7 @@ class NodeState:
     slot: "InstanceSlot"
     store: "MessageStore | None" = None
     address: str = ""
-    phase: str = "new"
+    phase: Phase = "new"
     started_driver: "Driver | None" = None
     acceptance: "Callable[[], Acceptance] | None" = None
     loop: asyncio.AbstractEventLoop | None = None

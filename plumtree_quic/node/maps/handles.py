@@ -134,11 +134,14 @@ class SharedMap(_MapReader[_T]):
 
 
 async def _watch(copy: "MapCopy", watch: Watch) -> AsyncIterator[tuple[str, Any]]:
-    while copy.node.phase != "closed":
+    def is_open() -> bool:
+        return copy.node.phase != "closed"
+
+    while is_open():
         try:
             changes = await copy.changes(watch.cursor, None)
         except NodeClosed:
-            if copy.node.phase != "closed":
+            if is_open():
                 raise
         else:
             for update in watch.updates(changes):
