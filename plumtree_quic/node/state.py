@@ -1,9 +1,9 @@
 """The state that a node's components share: its phase, its driver and the resources to release."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from threading import get_ident
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, Protocol
 
 import attrs
 
@@ -15,8 +15,8 @@ from plumtree_quic.observe.measures import Measures
 
 if TYPE_CHECKING:
     from plumtree_quic.driver.driver import Driver
+    from plumtree_quic.messages.groups import Process
     from plumtree_quic.node.instance import InstanceSlot
-    from plumtree_quic.node.keepers.acceptance import Acceptance
     from plumtree_quic.node.supervisor import SupervisedTask
     from plumtree_quic.store.contract import MessageStore
 
@@ -35,6 +35,20 @@ Phase = Literal["new", "starting", "running", "draining", "closed"]
 """
 
 
+class AcceptanceWaiter(Protocol):
+    """What a `Receipt` needs from the keeper. See node/keepers/acceptance.py."""
+
+    async def wait(
+        self,
+        name: str,
+        replicas: Sequence[str],
+        topic: str,
+        messages: "Callable[[], tuple[Process, int, int]]",
+        deadline: float,
+    ) -> str:
+        """Return "" once group `name` has accepted the messages, or why it has not."""
+
+
 # No slots, because a forked child replaces this object's class (see concurrency/fork.py).
 @attrs.define(eq=False, slots=False)
 class NodeState:
@@ -44,6 +58,7 @@ class NodeState:
         node_id: with instance="auto", the ID has no instance name until startup.
         slot: the port and state directory reserved for this process.
         address: the advertised "host:port", once the socket is bound.
+        acceptance: returns what `Receipt.accepted_by` waits on, and starts the keeper if needed.
         loop: the node's event loop, or None before startup and after shutdown.
         conflict: the error that stopped the node, if another process took over its ID.
         measures: the histograms that the node and its driver record.
@@ -64,7 +79,7 @@ class NodeState:
     address: str = ""
     phase: Phase = "new"
     started_driver: "Driver | None" = None
-    acceptance: "Callable[[], Acceptance] | None" = None
+    acceptance: Callable[[], AcceptanceWaiter] | None = None
     loop: asyncio.AbstractEventLoop | None = None
     conflict: IdentityConflict | None = None
     measures: Measures = attrs.field(factory=Measures)
