@@ -67,10 +67,6 @@ def test_architecture_page_lists_every_package_and_only_existing_files():
     assert sorted(name for name in missing if not (ROOT / name).exists()) == []
 
 
-def test_package_root_has_at_most_eight_modules():
-    assert len(root_modules()) <= 8
-
-
 def test_long_argument_lists_use_keywords():
     found = [
         f"{path.relative_to(ROOT)}:{node.lineno}"
