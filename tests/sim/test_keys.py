@@ -88,3 +88,11 @@ def test_certificate_is_evicted_once_it_is_neither_used_nor_pinned(pair):
     assert keys.verifier.chain(peer.key_id) == peer.chain
     keys.expire(491.0, ())
     assert keys.verifier.chain(peer.key_id) is None
+
+
+def test_bad_chain_is_rejected_unless_its_leaf_is_cached(pair):
+    keys, peer = pair
+    assert keys.verifier.add_chain((*peer.chain, b"garbage"), 0.0)
+    keys.expire(1000.0, ())
+    for chain in ((), (b"garbage",), (*peer.chain, b"garbage")):
+        assert not keys.verifier.add_chain(chain, 1000.0)
