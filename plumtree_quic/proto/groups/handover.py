@@ -3,15 +3,18 @@
 Invariant: whenever a leaving replica stops, each message that it was responsible for is done, held
 by a remaining replica, retained by a keeper, or counted as lost.
 
-A replica is responsible for the messages that arrived before it closed its subscription, and for
-those that a joining replica may have missed. Later ones reach the staying replicas by gossip. If
-every replica is leaving, a message's holder must be its owner, which handles or counts it.
+A replica is responsible for the messages that arrived before a cutoff. That is when it began to
+leave, and moves forward when its subscription closes, or a joining replica may have missed some
+messages. Later ones reach the staying replicas by gossip. If every replica is leaving, a message's
+holder must be its owner, which handles it or reports it as lost.
 
-A holder counts only once it has confirmed the leave, because it may have crashed or stopped
-earlier. It can still fail unnoticed after that: it crashes, or it is leaving too and relies on a
-third replica that no longer stays. Conversely, losses can be overcounted.
+A peer qualifies as a holder only once it has confirmed the leave, because it may have crashed or
+stopped earlier. A loss can still go unreported if the holder then crashes, or stops without
+learning that a third replica has crashed or begun to leave. Losses can also be overcounted.
 
-node/shutdown.py waits for `may_stop` until its deadlines pass, and then reports `count_lost`.
+In node/groups/group.py, `is_busy` delays the shutdown until `may_stop` or a deadline, and
+`count_abandoned` then reports `count_lost`. Both skip a replica that has never joined, if another
+has had all of its messages.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -51,7 +54,7 @@ class Handover:
     # --- responsibility ---------------------------------------------------------------------------
 
     def begin(self, view: int, now: float) -> None:
-        """Note that the replica announces its leave in `view`."""
+        """Note that the replica announces in `view` that it is leaving."""
         self._leaving_view = view
         self._responsible_until = now
 
@@ -60,7 +63,7 @@ class Handover:
     ) -> None:
         """Start no message that arrives from now on, unless it precedes one that is waiting.
 
-        The others are kept only for replicas that lack them.
+        Later messages are kept only for replicas that lack them.
         """
         if self._assigner.arrived_by != inf:
             return
@@ -90,7 +93,7 @@ class Handover:
     # --- stopping ---------------------------------------------------------------------------------
 
     def flush(self, backlog: Backlog, peers: Sequence[Peer], version: int, now: float) -> None:
-        """Queue the last results and the backlog for each peer. Call this while no call runs."""
+        """Queue the last results and the backlog for each peer, once the subscriber is idle."""
         for peer in peers:
             if peer.latest and peer.flushed_version != version:
                 peer.flushed_version = version
@@ -111,9 +114,10 @@ class Handover:
     ) -> bool:
         """Whether a leaving replica that has no more calls to make may stop.
 
-        Every peer must have received the `flush`, and every message needs a holder. `is_stopped`
-        means that the deadline for the backlog has passed, which ends the wait for holders.
-        `finished_at` is when the group last finished a message.
+        Every peer must have received the `flush`, and the messages that the replica is responsible
+        for need holders. `is_stopped` means that a shutdown deadline has stopped the subscriber,
+        which ends the wait for holders. The last replicas of a durable group also stay for LINGER_S
+        after `finished_at`, when the group last finished a message.
         """
         staying = _staying(peers)
         if self._is_durable and not staying and now < finished_at + LINGER_S:
@@ -136,7 +140,7 @@ class Handover:
         """Return how many messages would be lost if the replica stopped now."""
         staying = _staying(peers)
         if staying and not self._leaving_view:
-            return 0  # the node was aborted, and they take over as after a crash
+            return 0  # the node was aborted, so the other replicas take over as after a crash
         unheld = set(self._unheld(backlog, peers))
         unkept = {stream for stream in backlog.streams if not self._is_kept(stream)}
         entries = (each for each in backlog.entries if each.stream in unkept)
