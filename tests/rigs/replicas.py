@@ -3,7 +3,7 @@
 `Group` keeps its own record of what has happened, and checks it whenever a replica stops.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 
 import attrs
 
@@ -45,9 +45,9 @@ class Host:
         state: "running", "leaving", "left" or "crashed".
         members: the ID and state of each process, as far as this node knows.
         duties: the jobs that it must account for when it stops.
-        inherited: the jobs that it held when a replica that had them as duties stopped.
+        inherited: the jobs that stopping hosts have left to it, with those hosts.
         heard_leaving: the hosts that have told it that they are leaving.
-        was_misled: whether it stopped while it wrongly expected another replica to stay.
+        misled_by: the hosts that it wrongly relied on when it stopped.
         is_closed: whether it takes no responsibility for later messages.
         is_stopped: whether it starts no more calls.
     """
@@ -62,9 +62,9 @@ class Host:
         self.held_back = {}
         self.calls = {}
         self.duties = set()
-        self.inherited = set()
+        self.inherited = defaultdict(set)
         self.heard_leaving = set()
-        self.was_misled = False
+        self.misled_by = set()
         self.is_closed = False
         self.is_stopped = False
         self.replica = Replica(
@@ -87,16 +87,19 @@ class Host:
     def jobs(self):
         return {entry.message for entry in self.replica.backlog.entries}
 
-    def wrongly_expects_to_stay(self, other):
-        """Whether `other` confirmed this host's leave, and then crashed or left unnoticed."""
-        has_news = other in self.heard_leaving or self.is_gone(other.process)
-        return self in other.heard_leaving and other.state != "running" and not has_news
+    def is_misled_by(self, other):
+        """Whether this host still relies on a replica that has begun to leave, or is gone."""
+        if self.is_gone(other.process):
+            return False
+        if other in self.heard_leaving:
+            return not other.is_alive
+        return self in other.heard_leaving and other.state != "running"
 
     def may_rely_on(self, holder):
         """Whether a holder is alive, or has failed this host in a way that it cannot detect."""
         if holder.is_alive:
             return True
-        has_failed = holder.state == "crashed" or holder.was_misled
+        has_failed = holder.state == "crashed" or holder.misled_by - {self}
         return has_failed and self in holder.heard_leaving
 
     def _state_of(self, process):
@@ -170,8 +173,10 @@ class Group:
     @property
     def reported_count(self):
         """The losses that all replicas together have reported."""
-        counts = [host.replica.counts for host in self.hosts.values()]
-        return sum(each["abandoned"] + each["overflow"] for each in counts)
+        return self._total("abandoned") + self._total("overflow")
+
+    def _total(self, reason):
+        return sum(host.replica.counts[reason] for host in self.hosts.values())
 
     # --- time and the network ---------------------------------------------------------------------
 
@@ -331,15 +336,22 @@ class Group:
         self._stop(self.hosts[name])
 
     def _stop(self, host):
-        host.replica.counts["abandoned"] += host.replica.count_lost(in_transit=())
+        count = host.replica.counts["abandoned"] = host.replica.count_lost(in_transit=())
+        others = [each for each in self.hosts.values() if each is not host]
         host.state = "left"
-        host.was_misled = any(host.wrongly_expects_to_stay(each) for each in self.hosts.values())
-        for job in host.duties if host.was_misled else host.duties | host.inherited:
+        host.misled_by = set(filter(host.is_misled_by, others))
+        inherited = {job for job, donors in host.inherited.items() if host.misled_by <= donors}
+        unreported_count = 0
+        for job in host.duties | inherited:
             if self.successes[job] or (self.is_durable and job.publisher == 1):
                 continue
-            holders = [each for each in self.hosts.values() if job in each.jobs]
+            holders = [each for each in others if job in each.jobs]
             for holder in holders:
-                holder.inherited.add(job)
+                holder.inherited[job].add(host)
             if not any(host.may_rely_on(each) for each in holders):
                 self.lost.add(job)
-        assert len(self.lost) <= self.reported_count, f"{host.name} lost jobs in silence"
+                unreported_count += not any(each.replica.counts["abandoned"] for each in holders)
+        message = f"{host.name} lost jobs in silence"
+        assert len(self.lost) <= self.reported_count, message
+        # An earlier overcount must not hide the loss of a job that its replica never held.
+        assert unreported_count <= count + self._total("overflow"), message

@@ -10,11 +10,11 @@ holder must be its owner, which handles it or reports it as lost.
 
 A peer qualifies as a holder only once it has confirmed the leave, because it may have crashed or
 stopped earlier. A loss can still go unreported if the holder then crashes, or stops without
-learning that a third replica has crashed or begun to leave. Losses can also be overcounted.
+learning that a third replica has begun to leave or is gone. Losses can also be overcounted.
 
 In node/groups/group.py, `is_busy` delays the shutdown until `may_stop` or a deadline, and
-`count_abandoned` then reports `count_lost`. Both skip a replica that has never joined, if another
-has had all of its messages.
+`end_handover` then reports `count_lost`. Both skip a replica that has never joined, if another has
+had all of its messages.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -126,11 +126,7 @@ class Handover:
             return False
         if is_stopped:
             return True
-        unheld = self._unheld(backlog, peers)
-        if not staying:
-            # Otherwise the last replicas would wait for each other for as long as messages arrive.
-            unheld = filter(self._is_responsible_for, unheld)
-        if any(unheld):
+        if any(self._unheld(backlog, peers)):
             return False
         return not any(self._must_stay_for(parcel, staying) for parcel in held_back)
 
@@ -162,7 +158,8 @@ class Handover:
         else:
             # A leaving replica handles or counts only its own share, so only the owner will do.
             for peer in peers:
-                for entry in unheld_entries(backlog, self._confirmed([peer])):
+                lacking = unheld_entries(backlog, self._confirmed([peer]))
+                for entry in filter(self._is_responsible_for, lacking):
                     if self._assigner.owner_of(entry) == peer.node_id:
                         yield entry
 

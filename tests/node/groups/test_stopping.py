@@ -153,6 +153,22 @@ async def test_last_replica_reports_the_share_of_a_draining_one_that_has_just_cr
         assert other.losses == {"group_dropped_abandoned": 3}
 
 
+@pytest.mark.parametrize("is_replaced", [False, True])
+@virtual
+async def test_replica_that_has_left_does_not_report_what_the_others_handle(is_replaced):
+    async with cluster(1) as net:
+        handled = []
+        first, second = [await start(net, f"w#{n}", handled=handled) for n in (1, 2)]
+        await first.node.leave()
+        sent = await publish(net[0], 5)
+        if is_replaced:
+            await start(net, "w#3", handled=handled)
+            await second.stop()
+        await asyncio.sleep(5.0 if is_replaced else 60.0)
+        await first.node.shutdown()
+        assert (sorted(handled), first.losses) == (sent, {})
+
+
 @pytest.mark.parametrize("options", [{}, {"concurrency": 3}])
 @virtual
 async def test_subscriber_without_a_group_reports_what_it_abandons(options):

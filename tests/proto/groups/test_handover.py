@@ -12,9 +12,10 @@ from random import Random
 import pytest
 
 from plumtree_quic.proto.groups.handover import Handover
+from plumtree_quic.proto.groups.members import InTransit
 from plumtree_quic.proto.groups.replica import SILENCE_S
 from tests.rigs.marks import rest_slow
-from tests.rigs.replicas import Group
+from tests.rigs.replicas import STREAMS, Group
 
 NAMES = "abcdefgh"
 MAX_ALIVE = 4
@@ -167,14 +168,36 @@ def test_message_is_counted_if_its_leaving_owner_never_receives_it():
     assert group.reported_count == 1
 
 
-def test_last_replicas_count_a_late_message_that_its_owner_lacks_without_waiting_for_it():
+def test_late_message_that_a_draining_owner_has_yet_to_report_is_not_a_loss():
+    group = Group("ab")
+    group.do("close", "a")
+    group.do("leave", "b")
+    group.do("settle", 2)
+    group.do("publish", "ab", KEY_OF_B)
+    group.do("try_to_stop", "a")
+    assert list(group.alive) == ["b"]
+    run_until_idle(group)
+    assert (group.successes.total(), group.reported_count) == (1, 0)
+
+
+def test_late_message_that_a_joining_replica_has_missed_and_declines_is_counted():
     group = Group("ab")
     group.do("close", "a")
     group.do("close", "b")
+    group.do("publish", "ab", KEY_OF_B, 0, "c")
+    group.do("join", "c")
+    group.do("settle", 4)
+    group.do("time_out", "a")
+    assert group.reported_count == 1
+
+
+@pytest.mark.parametrize(("names", "lost_count"), [("a", 2), ("ab", 0)])
+def test_messages_in_transit_are_lost_without_a_keeper_or_a_staying_replica(names, lost_count):
+    group = Group(names, is_durable=True)
+    group.do("close", "a")
     group.do("settle", 2)
-    group.do("publish", "a", KEY_OF_B)
-    group.do("try_to_stop", "a")
-    assert (list(group.alive), group.reported_count) == (["b"], 1)
+    in_transit = [InTransit(STREAMS[0], 1, 2), InTransit(STREAMS[1], 1, 5)]
+    assert group.hosts["a"].replica.count_lost(in_transit) == lost_count
 
 
 def test_idle_replica_stops_without_an_alarm_while_a_leaving_owner_works():
