@@ -30,10 +30,10 @@ from pathlib import Path
 
 import attrs
 
+from plumtree_quic import QuicConfig
 from plumtree_quic.config import PlumtreeConfig, StorageConfig, SyncConfig
 from plumtree_quic.errors import JoinError, NodeClosed, PlumtreeError
 from plumtree_quic.node import Gap, Node
-from plumtree_quic.security.pki.credentials import QuicConfig
 from plumtree_quic.store.sqlite import SqliteStore
 
 SUBSCRIPTION = "log"
