@@ -8,6 +8,7 @@ import pytest
 from plumtree_quic import IdentityConflict, MemberState, wire
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages.membership import StateUpdates
+from plumtree_quic.proto.effects import Superseded
 from plumtree_quic.security.signatures import SignatureKind
 from tests.rigs import inside
 from tests.rigs.nodes import RecordingDelegate, node, running
@@ -52,6 +53,16 @@ async def test_all_waiters_learn_that_another_process_took_over(pki, caplog):
         for each in (running, *waiting):
             with pytest.raises(IdentityConflict, match=address):
                 await asyncio.wait_for(each, WAIT_S)
+    assert error_lines(caplog) == [str(error)]
+
+
+async def test_periodic_check_that_is_due_during_a_conflict_logs_no_error(pki, caplog, monkeypatch):
+    # The checks are then due in every iteration of the event loop.
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0)
+    first = node(pki, "a")
+    await first.start()
+    first._lifecycle.on_superseded(Superseded(epoch=1))
+    error = await stopped(first)
     assert error_lines(caplog) == [str(error)]
 
 
