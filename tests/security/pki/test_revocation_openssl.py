@@ -204,12 +204,15 @@ def test_closed_agrees_with_openssl_or_is_stricter(pki, tmp_path):
 @pytest.mark.parametrize("reason", x509.ReasonFlags)
 @pytest.mark.parametrize("has_delta", [False, True])
 def test_reason_codes_agree_with_openssl(pki, tmp_path, reason, has_delta):
-    """Without -use_deltas, OpenSSL does not let a delta CRL lift a hold either."""
+    """Without -use_deltas, OpenSSL does not let a delta CRL of the same date lift a hold either."""
     leaf, anchors = pki.node("a").cert, [pki.ca.cert]
-    content = crl(pki, leaf, reason=reason)
+    # OpenSSL picks the newest CRL, and would use the delta alone if it were a second newer.
+    issued = utc(days=-9)
+    content = crl(pki, leaf, reason=reason, last_update=issued)
     if has_delta:
         delta = [(x509.DeltaCRLIndicator(1), True)]
-        content += crl(pki, leaf, reason=x509.ReasonFlags.remove_from_crl, extensions=delta)
+        removal = x509.ReasonFlags.remove_from_crl
+        content += crl(pki, leaf, reason=removal, extensions=delta, last_update=issued)
     (tmp_path / "crls.pem").write_bytes(content)
     revocation = Revocation.load(read_crls(tmp_path / "crls.pem"), anchors, on_stale="closed")
     ours = revocation.check([leaf], datetime.datetime.now(datetime.UTC)).status.value
