@@ -14,7 +14,8 @@ learning that a third replica has begun to leave or is gone. Losses can also be 
 
 In node/groups/group.py, `is_busy` delays the shutdown until `may_stop` or a deadline, and
 `end_handover` then reports `count_lost`. Both skip a replica that has never joined, if another has
-had all of its messages.
+had all of its messages. Between `leave()` and `shutdown()`, the node ignores new messages while
+another replica exists, and otherwise counts them as lost.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -50,6 +51,7 @@ class Handover:
     _responsible_until: float = inf
     # The epoch and number of each publisher's last waiting message when the subscription closed.
     _last_waiting: dict[MemberKey, tuple[int, int]] = attrs.field(factory=dict)
+    _ended_at: float = inf
 
     # --- responsibility ---------------------------------------------------------------------------
 
@@ -130,6 +132,10 @@ class Handover:
             return False
         return not any(self._must_stay_for(parcel, staying) for parcel in held_back)
 
+    def end(self, now: float) -> None:
+        """Note that the node has left. Later messages are added only if no other replica exists."""
+        self._ended_at = min(self._ended_at, now)
+
     def count_lost(
         self, backlog: Backlog, peers: Sequence[Peer], in_transit: Iterable[InTransit]
     ) -> int:
@@ -140,13 +146,16 @@ class Handover:
         unheld = set(self._unheld(backlog, peers))
         unkept = {stream for stream in backlog.streams if not self._is_kept(stream)}
         entries = (each for each in backlog.entries if each.stream in unkept)
-        count = sum(each in unheld or not self._assigner.has_other_owner(each) for each in entries)
+        count = sum(each in unheld or not self._has_other_owner(each) for each in entries)
         # Messages in transit also reach the staying replicas, unless those joined too late.
         if not staying or any(peer.horizon or peer.has_skipped_horizon for peer in staying):
             count += sum(
                 each.message_count for each in in_transit if not self._is_kept(each.stream)
             )
         return count
+
+    def _has_other_owner(self, entry: Entry) -> bool:
+        return entry.arrived_at <= self._ended_at and self._assigner.has_other_owner(entry)
 
     def _unheld(self, backlog: Backlog, peers: Sequence[Peer]) -> Iterator[Entry]:
         """Yield the messages that should have a holder among the peers, but have none."""

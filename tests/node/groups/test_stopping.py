@@ -169,6 +169,44 @@ async def test_replica_that_has_left_does_not_report_what_the_others_handle(is_r
         assert (sorted(handled), first.losses) == (sent, {})
 
 
+@pytest.mark.parametrize("old_count", [1, 2])
+@pytest.mark.parametrize("is_successor_gone", [False, True])
+@virtual
+async def test_last_replicas_that_have_left_do_not_report_what_a_successor_handles(
+    old_count, is_successor_gone
+):
+    async with cluster(1) as net:
+        old = [await start(net, f"w#{number}") for number in range(old_count)]
+        await asyncio.gather(*(each.node.leave() for each in old))
+        successor = await start(net, "w#new")
+        sent = await publish(net[0], 20)
+        await asyncio.sleep(0.5)
+        if is_successor_gone:
+            await successor.stop()
+        for each in old:
+            await each.node.shutdown()
+            assert each.losses == {}
+        assert sorted(successor.handled) == sorted(sent)
+
+
+@pytest.mark.parametrize("is_drained", [False, True])
+@virtual
+async def test_replica_that_has_left_reports_only_what_arrives_after_the_last_one_stops(is_drained):
+    async with cluster(1) as net:
+        first, last = [await start(net, f"w#{number}") for number in (1, 2)]
+        if is_drained:
+            await last.node.drain()
+        await first.node.leave()
+        sent = await publish(net[0], 10)
+        await asyncio.sleep(1.0)
+        await last.stop()
+        await publish(net[0], 7, first=10)
+        await asyncio.sleep(1.0)
+        await first.node.shutdown()
+        assert sorted(last.handled) == sorted(sent)
+        assert (first.losses, last.losses) == ({"group_dropped_abandoned": 7}, {})
+
+
 @pytest.mark.parametrize("options", [{}, {"concurrency": 3}])
 @virtual
 async def test_subscriber_without_a_group_reports_what_it_abandons(options):
