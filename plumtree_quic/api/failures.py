@@ -25,6 +25,7 @@ class Failures:
     dead_letters_unsent: int = 0
     dead_letters_skipped: int = 0
     messages_given_up: int = 0
+    messages_failed: int = 0
     messages_abandoned: int = 0
     _throttle: Throttle = attrs.field(factory=lambda: Throttle(LOG_INTERVAL_S))
 

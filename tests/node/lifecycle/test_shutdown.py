@@ -84,7 +84,7 @@ async def test_backlog_exceeding_the_timeout_stops_between_two_calls(caplog):
                 await asyncio.sleep(0.5)
             assert (len(billed) < len(orders)) == (run == 0)
     assert billed == orders
-    assert "they stay in the store" in events(caplog, "subscriber.unfinished")[0]
+    assert "they are left for the next process" in events(caplog, "subscriber.unfinished")[0]
 
 
 @in_virtual_time
@@ -268,7 +268,8 @@ async def test_shutdown_is_graceful_after_all_tasks_were_cancelled(caplog):
         await asyncio.wait([serving], timeout=0.9)
         assert (serving.done(), len(received)) == (True, 10)
     assert [each.event for each in caplog.records if each.levelno > logging.INFO] == [
-        "subscriber.unfinished"
+        "subscriber.unfinished",
+        "loss",  # the canceled call's message
     ]
 
 

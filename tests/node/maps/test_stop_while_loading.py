@@ -60,8 +60,8 @@ async def test_next_process_gets_the_messages_that_were_queued(has_store, caplog
                     peer.shared_map("flags")
                     await node.ready()
         assert seen == [(payload, 0) for payload in payloads]
-        assert ("they stay in the store" in caplog.text) == has_store
-        assert ("they are dropped" in caplog.text) != has_store
+        assert "they are left for the next process" in caplog.text
+        assert "loss" not in [getattr(record, "event", "") for record in caplog.records]
 
 
 @virtual
