@@ -74,6 +74,7 @@ class Host:
             max_bytes=1 << 20,
             memory_s=1e6,
             is_keyed=True,
+            is_fifo=True,
             arrivals=self,
             is_durable=is_durable,
             is_kept=lambda stream, since=None: is_durable and stream == STREAMS[1],
@@ -127,13 +128,14 @@ class Host:
     def horizon(self):
         return list(self.last_seen.items())
 
-    def is_in_transit(self, stream, seq):
-        return any(each.stream == stream and each.first <= seq for each in self.held_back.values())
+    def first_in_transit(self, stream, seq):
+        held = (each.first for each in self.held_back.values() if each.stream == stream)
+        return min((first for first in held if first <= seq), default=None)
 
     def is_missing(self, stream, seq):
         return False
 
-    def is_being_sent(self, stream, seq):
+    def is_receiving(self, stream, seq):
         return False
 
 

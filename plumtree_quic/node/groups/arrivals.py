@@ -29,28 +29,28 @@ class GroupArrivals:
         """See `Arrivals`."""
         return self._streams.is_missing(stream, seq, time.monotonic())
 
-    def is_in_transit(self, stream: Process, seq: int) -> bool:
+    def first_in_transit(self, stream: Process, seq: int) -> int | None:
         """See `Arrivals`."""
         if self._streams.is_uncommitted(stream, (1, seq)):
-            return True
+            return 1
         # Once its publisher is gone, an incomplete message may never complete.
         is_live = self._is_live(stream)
+        awaited = (
+            each.first
+            for each in self._up_to(stream, seq)
+            if not each.is_incomplete or self._awaits_chunks(stream, each.first, is_live)
+        )
+        return min(awaited, default=None)
+
+    def is_receiving(self, stream: Process, seq: int) -> bool:
+        """See `Arrivals`."""
         return any(
-            each.stream == stream
-            and each.first <= seq
-            and (not each.is_incomplete or self._awaits_chunks(stream, each.first, is_live))
-            for each in self._in_transit()
+            each.is_incomplete and self._awaits_chunks(stream, each.first, False)
+            for each in self._up_to(stream, seq)
         )
 
-    def is_being_sent(self, stream: Process, seq: int) -> bool:
-        """See `Arrivals`."""
-        return self._is_live(stream) and any(
-            each.stream == stream
-            and each.first <= seq
-            and each.is_incomplete
-            and self._awaits_chunks(stream, each.first, True)
-            for each in self._in_transit()
-        )
+    def _up_to(self, stream: Process, seq: int) -> list[InTransit]:
+        return [each for each in self._in_transit() if each.stream == stream and each.first <= seq]
 
     def _is_live(self, stream: Process) -> bool:
         publisher = self._driver.members.get(stream[0])

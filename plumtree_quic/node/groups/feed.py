@@ -1,6 +1,7 @@
 """A group's subscription, which passes on each message together with its signed bundle."""
 
 from collections.abc import Callable, Iterable, Sequence
+from operator import attrgetter
 from typing import Any
 
 from plumtree_quic.api.message import Gap, Message
@@ -77,6 +78,11 @@ class Feed(OrderedSubscription):
             for (stream, first), chunks in self._chunks.items()
             if self.matches(next(iter(chunks.values())).bundle.topics[0])
         ]
+
+    def release(self, is_wanted: Callable[[Parcel], bool]) -> None:
+        """Pass on some held-back parcels now. The gap before them can still be filled."""
+        wanted = filter(is_wanted, self.held_back)
+        self.put_all(sorted(wanted, key=attrgetter("stream", "first")))
 
     @staticmethod
     def _item_size(item: object) -> int:

@@ -102,5 +102,7 @@ class Courier:
         full_offer = attrs.evolve(offer, bundles=bundles)
         answer = await self._call(group.ledger.handler, target, member, full_offer, group.timeout_s)
         group.on_answer(offer, answer, time.monotonic())
+        if page and not answer.took_bundles:
+            group.on_put_off((page[0].bundle.origin, page[0].bundle.epoch), time.monotonic())
         await self._on_answer(group)
         return answer.took_bundles

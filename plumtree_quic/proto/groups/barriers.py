@@ -2,7 +2,7 @@
 
 A barrier applies to one publisher, and its messages wait outside the schedule. A keeper can
 therefore delay only the messages that it keeps. A replica also sets barriers for itself, at the
-messages that FIFO order holds back.
+messages that FIFO order holds back, and for a joining replica (see horizon.py).
 """
 
 import heapq
@@ -46,13 +46,13 @@ class Barriers:
             self._by_source[source] = now, barriers
         return barriers != previous
 
-    def from_keepers(self) -> Positions:
-        """Return the barriers to pass on to other replicas."""
-        if not self._by_source:
+    def to_pass_on(self, own: Positions) -> Positions:
+        """Return the keepers' barriers together with these, for another replica."""
+        if not (self._by_source or own):
             return ()
         sources = self._by_source.items()
         rows = [row for source, (_, each) in sources if isinstance(source, str) for row in each]
-        return _as_positions(_earliest(tuple(rows)))
+        return _as_positions(_earliest((*rows, *own)))
 
     def park(self, entry: Entry) -> bool:
         """Keep a message until `update` returns it, if it must wait."""

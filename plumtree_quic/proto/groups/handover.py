@@ -26,8 +26,8 @@ import attrs
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.proto.groups.assigner import Assigner
 from plumtree_quic.proto.groups.backlog import Backlog, Entry, Parcel
-from plumtree_quic.proto.groups.holders import IsKept, unheld_entries
-from plumtree_quic.proto.groups.members import InTransit
+from plumtree_quic.proto.groups.holders import unheld_entries
+from plumtree_quic.proto.groups.members import InTransit, IsKept
 from plumtree_quic.proto.groups.peer import Peer
 
 # How long the last replicas of a durable group stay, so that keepers ask for their last results.
@@ -84,7 +84,7 @@ class Handover:
         if (epoch, parcel.first) <= self._last_waiting.get(origin, (0, 0)):
             parcel.backdate(self._assigner.arrived_by)
 
-    def on_horizon_reached(self, now: float) -> None:
+    def on_horizon_advanced(self, now: float) -> None:
         """Take responsibility for the messages that a joining replica may have missed."""
         if self._leaving_view:
             self._responsible_until = now
@@ -118,17 +118,22 @@ class Handover:
 
         Every peer must have received the `flush`, and the messages that the replica is responsible
         for need holders. `is_stopped` means that a shutdown deadline has stopped the subscriber,
-        which ends the wait for holders. The last replicas of a durable group also stay for LINGER_S
-        after `finished_at`, when the group last finished a message.
+        which ends the wait for holders, except for messages that a joining replica has missed. The
+        last replicas of a durable group also stay for LINGER_S after `finished_at`, when the group
+        last finished a message.
         """
         staying = _staying(peers)
         if self._is_durable and not staying and now < finished_at + LINGER_S:
             return False
         if any(peer.informed_version != version for peer in peers):
             return False
+        unheld = self._unheld(backlog, peers)
         if is_stopped:
-            return True
-        if any(self._unheld(backlog, peers)):
+            # These may have been forwarded only now, and would be counted as lost.
+            return not any(
+                peer.has_missed(each.stream, each.seq) for each in unheld for peer in staying
+            )
+        if any(unheld):
             return False
         return not any(self._must_stay_for(parcel, staying) for parcel in held_back)
 
@@ -148,11 +153,12 @@ class Handover:
         entries = (each for each in backlog.entries if each.stream in unkept)
         count = sum(each in unheld or not self._has_other_owner(each) for each in entries)
         # Messages in transit also reach the staying replicas, unless those joined too late.
-        if not staying or any(peer.horizon or peer.has_skipped_horizon for peer in staying):
-            count += sum(
-                each.message_count for each in in_transit if not self._is_kept(each.stream)
-            )
-        return count
+        return count + sum(
+            each.message_count
+            for each in in_transit
+            if all(peer.has_missed(each.stream, each.first) for peer in staying)
+            and not self._is_kept(each.stream)
+        )
 
     def _has_other_owner(self, entry: Entry) -> bool:
         return entry.arrived_at <= self._ended_at and self._assigner.has_other_owner(entry)

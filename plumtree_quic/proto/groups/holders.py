@@ -1,20 +1,13 @@
 """Decisions that depend on whether other replicas hold a message."""
 
 from collections.abc import Iterator, Sequence
-from typing import Protocol
 
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.groups.backlog import Backlog, Declined, Entry
+from plumtree_quic.proto.groups.members import IsKept
 from plumtree_quic.proto.groups.peer import Peer
 from plumtree_quic.proto.groups.sets import SeqSets, size_of
-
-
-class IsKept(Protocol):
-    """See `Offers.is_kept`."""
-
-    def __call__(self, stream: Process, since: tuple[int, int] | None = None) -> bool:
-        """Whether a keeper offers a stream's messages again, or reports their loss."""
 
 
 def unheld_entries(backlog: Backlog, peers: Sequence[Peer]) -> Iterator[Entry]:

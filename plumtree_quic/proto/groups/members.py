@@ -33,6 +33,13 @@ class Members(Protocol):
         """Whether a private message that was written for `audience` may go to the member."""
 
 
+class IsKept(Protocol):
+    """See `Offers.is_kept`."""
+
+    def __call__(self, stream: Process, since: tuple[int, int] | None = None) -> bool:
+        """Whether a keeper offers a stream's messages again, or reports their loss."""
+
+
 class InTransit(NamedTuple):
     """Messages that have begun to arrive, but are not in the backlog yet."""
 
@@ -51,8 +58,8 @@ class Arrivals(Protocol):
     def is_missing(self, stream: Process, seq: int) -> bool:
         """Whether this node has yet to see message `seq`, or an earlier one that was announced."""
 
-    def is_in_transit(self, stream: Process, seq: int) -> bool:
-        """Whether a message up to `seq` is incomplete, or waits for its key, disk or turn."""
+    def first_in_transit(self, stream: Process, seq: int) -> int | None:
+        """Return the first message up to `seq` that waits for chunks, its key, disk or turn."""
 
-    def is_being_sent(self, stream: Process, seq: int) -> bool:
-        """Whether a large message up to `seq` is incomplete, and its publisher still runs."""
+    def is_receiving(self, stream: Process, seq: int) -> bool:
+        """Whether the chunks of a large message up to `seq` are still arriving."""

@@ -6,7 +6,8 @@ The keeper talks to one replica at a time, its target, and follows these rules:
 2. While anything is pending, ask what is done and what the target holds. One pass over the pending
    messages can take several calls.
 3. Offer what the target lacks, oldest first, once gossip has had time to deliver it. Until then,
-   set a barrier before the publisher's later messages.
+   set a barrier before the publisher's later messages. While the target cannot take a publisher's
+   messages, for lack of a key, offer those of the others.
 4. Turn to another replica if the target fails, leaves, or does not take what it was offered.
 5. Count a pending message as lost once neither the keeper nor a live replica has it.
 """
@@ -75,6 +76,7 @@ class _Visit:
         next_due, next_due_at: the next value of `due`, which a pass after that time confirms.
         questions: the rest of the current pass.
         is_surveyed: whether a pass has ended, so that it is known what the target lacks.
+        put_off_at: when the target last refused to take each publisher's messages.
         offer: the last offer.
         is_urgent: whether the target waits for the next offer.
     """
@@ -89,6 +91,7 @@ class _Visit:
     pass_started_at: float = -inf
     is_greeted: bool = False
     is_surveyed: bool = False
+    put_off_at: dict[MemberKey, float] = attrs.field(factory=dict)
     offer: Offer | None = None
     is_urgent: bool = False
 
@@ -363,7 +366,10 @@ class KeptGroup:
 
     def _unsent(self, visit: _Visit) -> Iterator[tuple[Process, Iterator[Range]]]:
         sets = (visit.session.held, visit.session.offered)
-        for stream in sorted(visit.due, key=lambda stream: stream[::-1]):
+        put_off_at = visit.put_off_at
+        for stream in sorted(
+            visit.due, key=lambda each: (put_off_at.get(each[0], -inf), each[::-1])
+        ):
             yield stream, self._pending_outside(stream, sets, visit.due[stream])
 
     def _barriers(self, visit: _Visit) -> Positions:
@@ -388,6 +394,11 @@ class KeptGroup:
             if seqs := Intervals.of(islice(spans, MAX_RANGES)):
                 return stream, seqs
         return None
+
+    def on_put_off(self, stream: Process, now: float) -> None:
+        """Note that the target has not taken the bundles of a stream."""
+        if self._visit is not None:
+            self._visit.put_off_at[stream[0]] = now
 
     def on_offered(self, target: Process, stream: Process, span: Range, now: float) -> None:
         """Note that a replica was sent those of these messages that the keeper still has."""

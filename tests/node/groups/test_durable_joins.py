@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from plumtree_quic import MemoryStore, PlumtreeConfig
+from plumtree_quic.proto.groups.barriers import BARRIER_TIMEOUT_S
 from plumtree_quic.testing import cluster
 from tests.rigs.durable import Shop
 from tests.rigs.private import drop_keys, filter_frames, policy_text, virtual
@@ -48,7 +49,7 @@ async def test_key_that_is_lost_with_its_publisher_does_not_hold_up_a_new_replic
         await shop.publish(3, topic="orders")
         await asyncio.wait_for(shop.add(1), 15)
         await shop.stop(old)
-        await asyncio.sleep(5)
+        await asyncio.sleep(2 * BARRIER_TIMEOUT_S)  # the old replica has passed on web's barrier
         assert (shop.missing, shop.repeats) == ([0], 0)
         assert shop.losses["sealed_unreadable"] >= 1
 
@@ -80,7 +81,7 @@ async def test_chunks_that_are_lost_with_their_publisher_do_not_hold_up_a_new_re
 
 
 @virtual
-async def test_new_replica_waits_for_a_large_message_that_is_still_being_sent():
+async def test_new_replica_gets_a_large_message_that_completes_after_it_is_ready():
     async with cluster(1, config=LARGE) as net:
         shop = Shop(net)
         web = await shop.open()
@@ -89,12 +90,9 @@ async def test_new_replica_waits_for_a_large_message_that_is_still_being_sent():
         web._lifecycle.parts.discovery.keeper.close()  # or it would deliver the message itself
         restore_chunks = drop_later_chunks(old.node)
         await shop.publish(1, padding=200_000, interval_s=0.5)
-        starting = asyncio.create_task(shop.add(1))
-        await asyncio.sleep(8)
-        assert not starting.done()
+        await asyncio.wait_for(shop.add(1), 15)
         restore_chunks()
-        await starting
-        await asyncio.sleep(1)
+        await asyncio.sleep(15)
         assert shop.calls == [0, 1]
 
 

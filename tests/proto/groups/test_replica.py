@@ -353,6 +353,7 @@ REPORT = Report(
     sample=(Running(bytes(8), STREAM, 8, False),),
     is_recovering=True,
     is_waiting=True,
+    defers_readiness=True,
     dropped=ROWS,
     barriers=((STREAM, 4),),
 )

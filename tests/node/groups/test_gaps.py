@@ -1,0 +1,138 @@
+"""A gap in one publisher's messages delays neither other publishers nor a joining replica."""
+
+import asyncio
+from random import Random
+
+import attrs
+import pytest
+
+from plumtree_quic import MemoryStore, PlumtreeConfig
+from plumtree_quic.testing import cluster
+from tests.node.groups.test_durable_joins import drop_later_chunks, private  # noqa: F401
+from tests.rigs.durable import KEYS, Shop
+from tests.rigs.private import drop_keys, virtual
+
+LARGE = PlumtreeConfig.lan(max_message_size=4 << 20)
+TOPICS = ["orders", "pay.*"]
+
+
+async def open_gap(shop, replica, cause):
+    """Keep the next message from reaching `replica`. Return a function that undoes this."""
+    if cause == "key":
+        restore = drop_keys(replica.node)
+        await shop.publish(1, topic="pay.new", interval_s=0.5)
+    else:
+        restore = drop_later_chunks(replica.node)
+        await shop.publish(1, topic="orders", padding=200_000, interval_s=0.5)
+    return restore
+
+
+@pytest.mark.parametrize("order", ["fifo", "unordered"])
+@pytest.mark.parametrize("cause", ["key", "chunks"])
+@virtual
+async def test_only_messages_behind_the_gap_wait_and_they_stay_in_order(cause, order, private):  # noqa: F811
+    async with cluster(1, config=LARGE, policy=private) as net:
+        shop = Shop(net, TOPICS, durable=False, order=order)
+        await shop.open(store=None)
+        (old,) = await shop.add(1)
+        await shop.publish(1, topic="orders", interval_s=1)
+        restore = await open_gap(shop, old, cause)
+        await shop.publish(KEYS, topic="orders", interval_s=0.1)
+        await asyncio.wait_for(shop.add(1), 10)
+        await shop.publish(KEYS, topic="orders")
+        delayed = list(range(1, shop.sent)) if order == "fifo" else [1]
+        await shop.publish(KEYS, topic="orders", node=net[0])
+        await asyncio.sleep(10)
+        assert shop.missing == delayed
+        restore()
+        await asyncio.sleep(20)
+        assert (shop.missing, shop.repeats, shop.losses["group_dropped_abandoned"]) == ([], 0, 0)
+        for key in range(KEYS):
+            calls = [each for each in shop.calls if each in delayed and each % KEYS == key]
+            assert calls == sorted(calls)
+
+
+@pytest.mark.parametrize("durable", [False, True])
+@pytest.mark.parametrize("cause", ["key", "chunks"])
+@virtual
+async def test_leaving_replica_hands_over_the_messages_behind_a_gap(cause, durable, private):  # noqa: F811
+    async with cluster(1, config=LARGE, policy=private) as net:
+        shop = Shop(net, TOPICS, durable=durable)
+        web = await shop.open(store=None)
+        (old,) = await shop.add(1)
+        await shop.publish(1, topic="orders", interval_s=1)
+        await open_gap(shop, old, cause)
+        await shop.publish(KEYS, topic="orders")
+        net.crash(web)
+        await asyncio.sleep(15)
+        await asyncio.wait_for(shop.add(1), 10)
+        await shop.stop(old)
+        await asyncio.sleep(10)
+        assert (shop.missing, shop.repeats, shop.is_ordered) == ([1], 0, True)
+        reason = "sealed_unreadable" if cause == "key" else "group_dropped_abandoned"
+        assert shop.losses[reason] == 1
+        assert shop.losses["group_dropped_abandoned"] == (cause == "chunks")
+
+
+@virtual
+async def test_new_replica_works_but_is_not_ready_while_a_large_message_keeps_arriving():
+    async with cluster(1, config=LARGE) as net:
+        shop = Shop(net, durable=False)
+        await shop.open(store=None)
+        (old,) = await shop.add(1)
+        await shop.publish(1, interval_s=1)
+        world = asyncio.get_running_loop().world
+        world.conditions = attrs.evolve(world.conditions, bandwidth=100_000)
+        world.apply_faults()
+        shop.sent += 1
+        payload = b"1 " + Random(1).randbytes(2_500_000)
+        sending = asyncio.create_task(shop.web.broadcast(payload, "orders"))
+        await asyncio.sleep(5)
+        starting = asyncio.create_task(shop.add(1))
+        await asyncio.sleep(1)
+        await shop.publish(KEYS, node=net[0])
+        await asyncio.sleep(8)
+        assert (shop.missing, starting.done()) == ([1], False)
+        await starting
+        await sending
+        await shop.stop(old)
+        await asyncio.sleep(5)
+        assert (shop.missing, shop.repeats, shop.losses["group_dropped_abandoned"]) == ([], 0, 0)
+        assert shop.replicas[0].group.subscription.gaps == 0
+
+
+@virtual
+async def test_lost_key_does_not_delay_the_recovery_of_other_publishers(private):  # noqa: F811
+    async with cluster(1, policy=private) as net:
+        shop = Shop(net, TOPICS, keepers="/node/archive")
+        await net.node("archive", store=MemoryStore()).start()
+        first = await shop.open("web-1", store=None)
+        second = await shop.open("web-2", store=None)
+        await shop.add(1)
+        await shop.stop()
+        await shop.publish(1, topic="pay.new", node=first, interval_s=1)
+        await shop.publish(KEYS, topic="orders", node=second, interval_s=0.1)
+        net.crash(first)
+        net.crash(second)
+        await asyncio.sleep(20)
+        await asyncio.wait_for(shop.add(1), 10)
+        await asyncio.sleep(5)
+        assert shop.missing == [0]
+
+
+@virtual
+async def test_replica_that_cannot_get_the_key_of_a_forwarded_message_works_on_others(private):  # noqa: F811
+    async with cluster(1, policy=private) as net:
+        shop = Shop(net, TOPICS, durable=False, key=None, order="unordered")
+        await shop.open(store=None)
+        await shop.add(1)
+        shop.before_call = lambda _, message: asyncio.sleep(30 * (message.topic == "pay.new"))
+        await shop.publish(1, topic="pay.new", interval_s=0.5)
+        starting = asyncio.create_task(shop.add(1))
+        await asyncio.sleep(0.2)
+        drop_keys(shop.replicas[-1].node)
+        await shop.publish(KEYS, topic="orders", node=net[0])
+        await asyncio.sleep(12)
+        assert (shop.missing, starting.done()) == ([0], True)
+        await asyncio.sleep(20)
+        assert (shop.missing, shop.repeats, +shop.losses) == ([], 0, {})
