@@ -41,6 +41,7 @@ class ClientSubscriberOptions(TypedDict, total=False):
     on_gap: OnGap | None
     concurrency: int
     key: KeyFunction | None
+    timeout: float | None
     retries: int
     dead_letter: str | None
 

@@ -277,6 +277,7 @@ class Client:
         on_gap: Callable[[], object] | None = None,
         concurrency: int = 1,
         key: "KeyFunction | None" = None,
+        timeout: float | None = None,
         retries: int = 0,
         dead_letter: str | None = None,
         group: None = None,
@@ -296,6 +297,7 @@ class Client:
         on_gap: Callable[[], object] | None = None,
         concurrency: int = 1,
         key: "KeyFunction | None" = None,
+        timeout: float | None = None,
         retries: int = 0,
         dead_letter: str | None = None,
         group: None = None,
@@ -327,6 +329,7 @@ class Client:
         on_gap: Callable[[], object] | None = None,
         concurrency: int = 1,
         key: "KeyFunction | None" = None,
+        timeout: float | None = None,
         retries: int = 0,
         dead_letter: str | None = None,
         group: None = None,
@@ -351,8 +354,8 @@ class Client:
 
         `own`, `order`, `since`, `ack`, `name` and `on_gap` work as in `subscribe`, except that
         `on_gap` is also called once at the start. If the node rejects the subscription, the client
-        logs the reason and retries. For `concurrency`, `key`, `retries` and `dead_letter`, see
-        `Node.subscriber`, as for a `TypedTopic`. A client cannot join a `group`.
+        logs the reason and retries. For `concurrency`, `key`, `timeout`, `retries` and
+        `dead_letter`, see `Node.subscriber`, as for a `TypedTopic`. A client cannot join a `group`.
         """
         from plumtree_quic.api.subscribe import subscriber_for
         from plumtree_quic.client.subscribers.subscriber import Subscriber
@@ -363,6 +366,7 @@ class Client:
         work = {
             "concurrency": concurrency,
             "key": key,
+            "timeout": timeout,
             "retries": retries,
             "dead_letter": dead_letter,
             "group": group,

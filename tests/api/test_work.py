@@ -91,6 +91,22 @@ async def test_invalid_payload_is_acknowledged_without_other_options(host):
     await until(lambda: handled == [2] and list(catch_up.unacked.delivered_at) == [2])
 
 
+async def test_attempt_that_times_out_is_retried_and_dead_lettered(host):
+    (node, subscribe), attempts = host, []
+
+    @typed
+    async def handle(number: int, message):
+        attempts.append((number, message.attempt))
+        await asyncio.Event().wait()
+
+    await subscribe(handle, timeout=0.01, retries=1, dead_letter="failed", ack="manual")
+    letters = node.subscribe("failed", own=True)
+    await node.broadcast_many([b"1", b"2"], "orders")
+    await until(lambda: letters.pending == 2)
+    assert (await anext(letters)).headers["dead-letter.error"] == "TimedOut"
+    assert attempts == [(1, 1), (1, 2), (2, 1), (2, 2)]
+
+
 async def test_failing_key_falls_back_to_the_message_id(host, caplog):
     (node, subscribe), handled = host, []
     await subscribe(handled.append, concurrency=2, key=lambda message: int(message.payload))

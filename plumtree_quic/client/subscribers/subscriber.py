@@ -44,6 +44,7 @@ class Subscriber:
         self._options = SubscribeOptions.parse(topic=topic, **options)
         self.work = WorkOptions.parse(self._options, **work)
         check_subscriber(function, on_gap)
+        self.work.check_cancelable(function)
         self.label = name_of(function)
         self.function: Callable[[Message], object] = function
         self.on_gap = on_gap

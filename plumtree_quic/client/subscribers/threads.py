@@ -13,6 +13,7 @@ from functools import partial
 from plumtree_quic.api.failures import Failures
 from plumtree_quic.api.message import Message
 from plumtree_quic.api.retries import DEAD_LETTER_TIMEOUT_S, Retrier
+from plumtree_quic.api.time_limit import with_timeout
 from plumtree_quic.client import calls
 from plumtree_quic.client.subscribers.subscriber import Subscriber
 from plumtree_quic.client.transport import workers
@@ -39,9 +40,9 @@ class SubscriberThread:
     def __init__(self, connection: ThreadConnection, subscriber: Subscriber) -> None:
         self._connection = connection
         self._subscriber = subscriber
-        self._invoke = subscriber.function
+        self._invoke = with_timeout(subscriber.function, subscriber.work.timeout_s)
         if subscriber.spans is not None:
-            self._invoke = subscriber.spans.wrap_subscriber(subscriber.function, subscriber.work)
+            self._invoke = subscriber.spans.wrap_subscriber(self._invoke, subscriber.work)
         self._retry_at = -math.inf
         self._queue = subscriber.new_queue()
         self._keyed: KeyedQueue[Message | None] = KeyedQueue()
