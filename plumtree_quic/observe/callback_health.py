@@ -1,7 +1,10 @@
 """Monitors an application callback (an RPC handler or a subscriber) for `Node.health`."""
 
+from collections.abc import Iterable
+
 import attrs
 
+from plumtree_quic.ids import MessageId
 from plumtree_quic.observe.windows import WINDOW_S
 
 # Report a callback after this many consecutive errors (not tuned). A single error is normal,
@@ -9,6 +12,8 @@ from plumtree_quic.observe.windows import WINDOW_S
 MIN_CONSECUTIVE_ERRORS = 5
 # Report a callback that spends this long on one message while other messages wait. Not tuned.
 STUCK_S = 30.0
+# Report it after this long even if no message waits. Not tuned.
+STUCK_WITHOUT_BACKLOG_S = 600.0
 # Report saturation only after requests have queued this long, so that bursts raise no alarm.
 SATURATED_S = 2.0
 
@@ -21,7 +26,7 @@ class CallbackIssue:
         label: the callback's kind and name, as shown in health reports.
         error_type: the type of the last exception if the callback keeps failing, otherwise "".
         blocked_s: how long the callback blocked the event loop.
-        is_stuck: whether a call has been running for too long.
+        is_stuck: whether a handler is still running long after its caller has given up.
         concurrency: the maximum number of concurrent calls.
         queued_requests: the number of requests queued because that maximum is reached.
         dead_letter_error: why a subscriber recently failed to publish a dead letter.
@@ -40,13 +45,9 @@ class CallbackIssue:
 
 @attrs.define(eq=False, repr=False)
 class CallbackMonitor:
-    """Tracks a callback's recent behavior. Times are monotonic seconds.
-
-    `started_at` is when the callback started on the current message, or None while it is idle.
-    """
+    """Tracks a callback's recent behavior. Times are monotonic seconds."""
 
     label: str
-    started_at: float | None = None
     _consecutive_errors: int = 0
     _error_type: str = ""
     _raised_at: float = 0.0
@@ -77,25 +78,44 @@ class CallbackMonitor:
             self._blocked_at = now
 
     def check(
-        self, now: float, *, has_backlog: bool = False, is_overdue: bool = False
+        self, now: float, *, is_overdue: bool = False, problem: str = ""
     ) -> CallbackIssue | None:
         """Return the callback's current problems, or None.
 
-        `has_backlog` means that more messages are waiting for the callback. `is_overdue` means that
-        the callback is still running calls whose callers have given up.
+        `is_overdue` means that the callback is still running calls whose callers have given up.
+        See `CallbackIssue` for `problem`.
         """
         raised_recently = now - self._raised_at <= WINDOW_S
         is_failing = raised_recently and self._consecutive_errors >= MIN_CONSECUTIVE_ERRORS
         blocked_recently = now - self._blocked_at <= WINDOW_S
-        started_at = self.started_at
-        is_slow = has_backlog and started_at is not None and now - started_at > STUCK_S
         lost_dead_letter = now - self._dead_letter_failed_at <= WINDOW_S
-        if not (is_failing or blocked_recently or is_slow or is_overdue or lost_dead_letter):
+        if not (is_failing or blocked_recently or is_overdue or problem or lost_dead_letter):
             return None
         return CallbackIssue(
             self.label,
             self._error_type if is_failing else "",
             self._blocked_s if blocked_recently else 0.0,
-            is_slow or is_overdue,
+            is_overdue,
             dead_letter_error=self._dead_letter_error if lost_dead_letter else "",
+            problem=problem,
         )
+
+
+def describe_stuck_calls(
+    calls: Iterable[tuple[float, MessageId | None]], now: float, *, has_backlog: bool
+) -> str:
+    """Return a subscriber's `CallbackIssue.problem`, or "" if none of its calls is stuck.
+
+    `calls` has the start time and message (None for `on_gap`) of each attempt in progress.
+    """
+    limit_s = STUCK_S if has_backlog else STUCK_WITHOUT_BACKLOG_S
+    stuck = [call for call in calls if now - call[0] > limit_s]
+    if not stuck:
+        return ""
+    started_at, message_id = min(stuck, key=lambda call: call[0])
+    subject = "in on_gap" if message_id is None else f"on message {message_id}"
+    others = f" (and {len(stuck) - 1} more)" if len(stuck) > 1 else ""
+    return (
+        f"is stuck {subject}{others}, after {now - started_at:.0f} s: add a timeout to whatever "
+        "it is waiting for"
+    )

@@ -1,10 +1,13 @@
 """`CallbackMonitor`: callbacks that keep raising, block the loop or are stuck."""
 
+import pytest
+
+from plumtree_quic.ids import MessageId, NodeId
 from plumtree_quic.observe.callback_health import (
     MIN_CONSECUTIVE_ERRORS,
-    STUCK_S,
     CallbackIssue,
     CallbackMonitor,
+    describe_stuck_calls,
 )
 from plumtree_quic.observe.windows import WINDOW_S
 
@@ -31,11 +34,15 @@ def test_longest_block_of_the_last_minute_is_reported():
     assert monitor.check(100.0) == CallbackIssue("f", blocked_s=1.0)
 
 
-def test_long_call_is_stuck_only_if_there_is_a_backlog():
-    monitor = CallbackMonitor("f", started_at=10.0)
-    late = 10.0 + STUCK_S + 1
-    assert monitor.check(late) is None
-    assert monitor.check(late - 2, has_backlog=True) is None
-    assert monitor.check(late, has_backlog=True) == CallbackIssue("f", is_stuck=True)
-    monitor.started_at = None
-    assert monitor.check(late, has_backlog=True) is None
+@pytest.mark.parametrize(("has_backlog", "limit_s"), [(True, 30.0), (False, 600.0)])
+def test_long_call_is_stuck_sooner_if_there_is_a_backlog(has_backlog, limit_s):
+    oldest = MessageId(NodeId("spiffe://shop/web"), 1, 7)
+    calls = [(12.0, None), (10.0, oldest)]
+
+    def describe(calls, age_s):
+        return describe_stuck_calls(calls, 10.0 + age_s, has_backlog=has_backlog)
+
+    assert describe(calls, limit_s - 1) == describe([], limit_s + 1) == ""
+    assert f"on message {oldest}, after {limit_s + 1:.0f} s" in describe(calls, limit_s + 1)
+    assert f"on message {oldest} (and 1 more)" in describe(calls, limit_s + 3)
+    assert "stuck in on_gap" in describe(calls[:1], limit_s + 3)
