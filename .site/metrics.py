@@ -33,7 +33,7 @@ GROUPS = (
     (
         "Health and event loop",
         "See [Health](monitoring.md#health) for the meaning of each status.",
-        "health_ errors_ loop_",
+        "health_ errors_ loop_ uptime_",
     ),
     (
         "Messages",

@@ -22,6 +22,7 @@ from plumtree_quic.errors import PlumtreeError, escape
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node import Branch, ClusterEvent, Member, Node, Peer
+from plumtree_quic.node.application import ApplicationStatus
 from plumtree_quic.node.node import lifecycle_of
 from plumtree_quic.node.supervisor import SupervisedTask
 from plumtree_quic.observe.health import expires_soon
@@ -156,6 +157,9 @@ def view(node: Node, recorder: HistoryRecorder) -> dict[str, Any]:
     # A link is active if we push messages on it, or if the peer is our parent in a broadcast tree.
     active_ids = {branch.parent for branch in branches} | {key for key in links if links[key].eager}
     local_member = next(member for member in members if member.node_id == node.id)
+    replaced = ApplicationStatus(node).replaced_members()
+    # A replaced member needs no attention, and would otherwise be shown as failed for an hour.
+    members = [member for member in members if member.node_id not in replaced]
     shown_members = _members_to_show(members, links, local_member)
     expires_at = stats["certificate_not_after"]
     lifetime_s = expires_at - stats["certificate_not_before"]

@@ -55,12 +55,14 @@ def members_with_other_policy(local_id: NodeId, known: Sequence[Member]) -> tupl
 def members(node: Node) -> dict[str, Any]:
     """Return every known member, and whether it is a seed of this node."""
     seeds = node.seeds()
+    replaced = ApplicationStatus(node).replaced_members()
     return {
         "members": [
             {
                 "node_id": member.node_id,
                 "instance": member.node_id.instance,
                 "state": member.state.name.lower(),
+                "replaced": member.node_id in replaced,
                 "zone": member.zone,
                 "addresses": list(member.addresses),
                 "epoch": member.epoch,

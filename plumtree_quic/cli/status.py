@@ -143,7 +143,7 @@ def _member_table(members: list[dict[str, Any]]) -> Table:
         if has_instances:
             cells.append(node_id.instance)
         cells += [
-            member["state"],
+            _state_text(member),
             member["zone"],
             ", ".join(member["addresses"]),
             f"{datetime.datetime.fromtimestamp(member['epoch'] / 1000):%Y-%m-%d %H:%M:%S}",
@@ -233,7 +233,7 @@ def show_status(console: Console, response: dict[str, Any]) -> None:
         _add_row(
             table,
             shorten(member["node_id"]),
-            member["state"],
+            _state_text(member),
             member["zone"],
             ", ".join(member["addresses"])
             + (" (cannot be dialed)" if _undialable_note(link) else ""),
@@ -241,6 +241,10 @@ def show_status(console: Console, response: dict[str, Any]) -> None:
             f"{link['rtt_ms']:.1f}" if link else "",
         )
     console.print(table)
+
+
+def _state_text(member: dict[str, Any]) -> str:
+    return f"{member['state']}{' (replaced)' if member.get('replaced') else ''}"
 
 
 def status_header(response: dict[str, Any]) -> list[RenderableType]:

@@ -42,6 +42,11 @@ class DriverStatus:
     _driver: "Driver"
 
     @property
+    def node_id(self) -> NodeId:
+        """This node's ID."""
+        return self._driver.keys.node_id
+
+    @property
     def engine(self) -> EngineChoice:
         """The packet engine."""
         return self._driver.engine
@@ -82,6 +87,11 @@ class DriverStatus:
         """Return the number of links to live members. Others stay open until they time out."""
         return sum(peer.state in _LIVE_STATES for peer in self._driver.core.peers())
 
+    def heard_at(self) -> dict[NodeId, float]:
+        """Return the time of the last activity on each link."""
+        links = self._driver.core.broadcasts.links.by_peer
+        return {peer: link.last_active_at for peer, link in tuple(links.items())}
+
     def trees(self) -> list[tuple[NodeId, TreeSnapshot]]:
         """Return each origin with its broadcast tree, most recently used first."""
         core = self._driver.core
@@ -115,6 +125,26 @@ class DriverStatus:
 
     # --- convergence ------------------------------------------------------------------------------
 
+    def is_catching_up(self, now: float) -> bool:
+        """Return whether the node may still be fetching messages missed during an outage."""
+        return self._driver.core.broadcasts.is_catching_up(now)
+
+    def is_fetching_history(self, now: float) -> bool:
+        """Return whether peers may still supply requested messages from before this node joined."""
+        broadcasts = self._driver.core.broadcasts
+        return any(
+            broadcasts.baseline.expects_more(*key, stream.history.highest + 1, now)
+            for key, stream in broadcasts.streams.by_key.items()
+            if stream.history
+        )
+
+    def lacks_history(self) -> bool:
+        """Return whether this node never received the first messages of some publisher."""
+        return any(
+            stream.baseline or stream.history or (stream.seen and not stream.seen.covers(1, 1))
+            for stream in self._driver.core.broadcasts.streams.by_key.values()
+        )
+
     def unsettled_reasons(self, now: float) -> list[str]:
         """Describe the links and the data that a node in a cluster is still waiting for."""
         core = self._driver.core
@@ -124,7 +154,7 @@ class DriverStatus:
             reasons.append(f"{len(unlinked)} links are not up: {', '.join(unlinked[:5])}{suffix}")
         if not core.is_synced:
             reasons.append("the member list is being synchronized with neighbors")
-        if core.broadcasts.is_catching_up(now):
+        if self.is_catching_up(now):
             reasons.append("missed messages are being fetched")
         return reasons
 
@@ -193,6 +223,7 @@ class DriverStatus:
         store_stats = driver.persistence.stats()
         return {
             "messages": driver.counters.messages_accepted,
+            "links_up": driver.counters.links_up,
             "bundles": driver.counters.bundles_delivered,
             "repaired": tree_stats["tree_repaired"],  # retransmitted bundles
             "grafts_failed": tree_stats["grafts_failed"],

@@ -1,5 +1,6 @@
 """Snapshots of a node's handlers, subscribers, groups and maps, for status and metrics."""
 
+from plumtree_quic.ids import NodeId
 from plumtree_quic.node.node import Node, lifecycle_of
 from plumtree_quic.observe.application import GroupStats, KeptGroupStats, MapStats, SubscriberStats
 from plumtree_quic.observe.calls import CallStats
@@ -51,6 +52,10 @@ class ApplicationStatus:
     def maps(self) -> list[MapStats]:
         """Return the state of the shared maps."""
         return self._lifecycle.maps.stats()
+
+    def replaced_members(self) -> frozenset[NodeId]:
+        """Return the dead members that another instance of their identity has replaced."""
+        return self._lifecycle.running().status.replaced_members()
 
     def policy(self) -> Policy:
         """Return the current policy."""

@@ -20,7 +20,9 @@ from plumtree_quic.node.expiry import ca_expiries, crl_expiries
 from plumtree_quic.node.pubsub.delivery import Delivery
 from plumtree_quic.node.reload import Reloader
 from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.observe.catch_up import CatchUp
 from plumtree_quic.observe.health import (
+    CONNECT_GRACE_S,
     UNREAD_S,
     Health,
     NodeSnapshot,
@@ -32,9 +34,18 @@ from plumtree_quic.observe.partition import Partition, PartitionDetector
 from plumtree_quic.observe.publish_stall import PublishStall
 from plumtree_quic.observe.readiness import IsolationTracker, evaluate_readiness
 from plumtree_quic.observe.rejected_signers import RejectedSigners
+from plumtree_quic.observe.replacements import Replacements
 from plumtree_quic.observe.windows import WINDOW_S, CounterWindow, RecentNodes
 from plumtree_quic.proto.broadcast.plumtree import REPAIR_WINDOW_S
-from plumtree_quic.proto.effects import Effect, FellBehind, MemberFailed, MemberJoined
+from plumtree_quic.proto.effects import (
+    Effect,
+    FellBehind,
+    MemberFailed,
+    MemberJoined,
+    MemberLeft,
+    MemberSuspected,
+    MemberUpdated,
+)
 from plumtree_quic.security.cert_cache import SignatureVerdict
 from plumtree_quic.security.pki.credentials import QuicConfig
 from plumtree_quic.security.pki.crl import format_name
@@ -83,6 +94,11 @@ class NodeStatus:
     has_join_finished: bool = False
     _losses: LossWatch = attrs.field(factory=LossWatch)
     _partitions: PartitionDetector = attrs.field(factory=PartitionDetector)
+    _replacements: Replacements = attrs.field(factory=Replacements)
+    _newcomers: RecentNodes = attrs.field(factory=lambda: RecentNodes(CONNECT_GRACE_S))
+    _catch_up: CatchUp = attrs.field(factory=CatchUp)
+    _links_up: int = 0
+    _started_at: float = attrs.field(init=False)
     # Publishers that stopped waiting for this node, because it was too slow.
     _lagging_behind: RecentNodes = attrs.field(factory=lambda: RecentNodes(WINDOW_S))
     _rejected_signers: RejectedSigners = attrs.field(factory=RejectedSigners)
@@ -94,19 +110,35 @@ class NodeStatus:
         self.access = AccessMonitor(
             self._driver, self._delivery.key_client, self._reloader, self._delivery.subscriptions
         )
+        self._started_at = time.monotonic()
+        # This node may itself replace a member whose crash has not been detected yet.
+        self._replacements.on_joined(self._driver_status.node_id, self._started_at)
 
     # --- inputs ---------------------------------------------------------------------------------
 
     def on_event(self, effect: Effect) -> None:
         """Record a membership or flow control event from the protocol core."""
+        now = time.monotonic()
         match effect:
             case MemberJoined(record):
-                self._partitions.on_alive(record.node_id)
+                self._newcomers.add(record.node_id, now)
+                self._catch_up.on_connected(now)
+                age_s = max(0.0, time.time() - record.epoch / 1000)
+                if predecessor := self._replacements.on_joined(record.node_id, now - age_s):
+                    self._partitions.on_alive(predecessor)
+            case MemberSuspected(node_id):
+                self._replacements.on_suspected(node_id, now)
+            case MemberUpdated(record):
+                if self._replacements.on_updated(record.node_id):
+                    self._catch_up.on_connected(now)
             case MemberFailed(node_id):
-                alive_count = self._driver_status.alive_count()
-                self._partitions.on_failed(node_id, alive_count, time.monotonic())
+                self._replacements.on_failed(node_id, now)
+                if node_id not in self._replacements.replaced:
+                    self._partitions.on_failed(node_id, self._driver_status.alive_count(), now)
+            case MemberLeft(node_id):
+                self._replacements.on_left(node_id, now)
             case FellBehind(origin):
-                self._lagging_behind.add(origin, time.monotonic())
+                self._lagging_behind.add(origin, now)
 
     def on_security_event(self, kind: str, fields: dict[str, object]) -> None:
         """Record the security events that indicate clock skew or a rejected publisher."""
@@ -130,12 +162,25 @@ class NodeStatus:
     def sample(self) -> None:
         """Sample the counters that `health` and `readiness` track. Call once a second."""
         now = time.monotonic()
+        self._update_catch_up(now)
         self._window.sample(self._recent_counters(), now)
+        self._replacements.on_heard(self._driver_status.heard_at())
+        self._replacements.prune(self._state_of, now)
         self._isolation.update(self._driver_status.live_link_count(), now)
         self.access.update(now)
         if self._rejected_signers:
             trees = self._driver_status.trees()
             self._rejected_signers.expire({origin: tree.received_at for origin, tree in trees}, now)
+
+    def _update_catch_up(self, now: float) -> None:
+        counters = self._driver_status.health_counters()
+        if counters["links_up"] != self._links_up:
+            self._links_up = counters["links_up"]
+            self._catch_up.on_connected(now)
+        is_fetching = self._catch_up.is_active and self._driver_status.is_catching_up(now)
+        self._catch_up.update(
+            counters["bundles"], counters["repaired"], now, is_fetching=is_fetching
+        )
 
     def report_losses(self) -> list[Loss]:
         """Emit and return the message losses and delays since the last call.
@@ -182,6 +227,11 @@ class NodeStatus:
             )
             for record, state in self._driver.members.members()
         ]
+
+    def replaced_members(self) -> frozenset[NodeId]:
+        """Return the dead members that another instance of their identity has replaced."""
+        replaced = tuple(self._replacements.replaced)
+        return frozenset(each for each in replaced if self._state_of(each) is MemberState.DEAD)
 
     def peer_count(self) -> int:
         """See `Node.peer_count`."""
@@ -235,11 +285,21 @@ class NodeStatus:
             reasons.append(f"{len(suspected)} suspected: {', '.join(suspected[:5])}")
         return reasons + self._driver_status.unsettled_reasons(time.monotonic())
 
+    def is_fetching_history(self) -> bool:
+        """See `DriverStatus.is_fetching_history`."""
+        return self._driver_status.is_fetching_history(time.monotonic())
+
+    def lacks_history(self) -> bool:
+        """See `DriverStatus.lacks_history`."""
+        return self._driver_status.lacks_history()
+
     def _isolation_reasons(self, crashed: Collection[str]) -> list[str]:
         partition = self._current_partition()
         reasons = self._driver_status.isolation_reasons()
         failed = [
-            node for node in self._members_in_state(MemberState.DEAD) if node.name not in crashed
+            node
+            for node in self._members_in_state(MemberState.DEAD)
+            if node.name not in crashed and node not in self._replacements.replaced
         ]
         if failed:
             utc_now = datetime.datetime.now(datetime.UTC)
@@ -292,6 +352,8 @@ class NodeStatus:
         behind = clock_skew.behind(now)
         return NodeSnapshot(
             **attrs.asdict(driver, recurse=False),
+            replaced=len(self.replaced_members()),
+            connecting=self._count_connecting(now),
             partition_summary=partition.describe(utc_now) if partition is not None else "",
             lagging_behind=self._lagging_behind.nodes(now),
             stalled_s=self._stall.seconds(now),
@@ -300,8 +362,11 @@ class NodeStatus:
             has_joined=self.has_join_finished,
             isolated_s=self._isolation.update(driver.links, now),
             was_linked=self._isolation.was_linked,
+            is_catching_up=self._catch_up.is_active,
+            fetching_s=self._catch_up.fetching_s(now),
             bundles=deltas["bundles"],
             repaired=deltas["repaired"],
+            caught_up=deltas["caught_up"],
             grafts_failed=deltas["grafts_failed"],
             max_cached=self._config.message_cache_max_size,
             cached_s=cached_s,
@@ -346,10 +411,17 @@ class NodeStatus:
         linked = {link.node_id for link in self._driver_status.links()} if members else set()
         return tuple(member for member in members if member in linked)
 
+    def _count_connecting(self, now: float) -> int:
+        newcomers = {each for each in self._newcomers.nodes(now) if self._is_live(each)}
+        return len(newcomers.difference(self._driver_status.heard_at())) if newcomers else 0
+
     def _recent_counters(self) -> dict[str, int]:
         """Return the counters that `health` checks for growth over the last minute."""
         counters = self._driver_status.health_counters()
         counters["messages"] += self._delivery.delivered
+        counters["bundles"] = self._catch_up.bundles
+        counters["repaired"] = self._catch_up.repaired
+        counters["caught_up"] = self._catch_up.caught_up
         return counters
 
     def stats(self) -> dict[str, int]:
@@ -364,6 +436,8 @@ class NodeStatus:
             "certificate_not_after": int(cert.not_valid_after_utc.timestamp()),
             **self._crl_stats(),
             "members_missing": self._partitions.lost_count,  # lost in a suspected partition
+            "members_replaced": len(self._replacements.replaced),
+            "uptime_s": int(time.monotonic() - self._started_at),
         }
 
     def _crl_stats(self) -> dict[str, int]:

@@ -38,6 +38,10 @@ UNACKED_FRACTION_DEGRADED = 1 / 3
 # Report a stall when no broadcast has succeeded for this long. Shorter waits are normal
 # backpressure.
 STALLED_S = 3.0
+# Report a node that is still catching up after this long, since it may never succeed. Not tuned.
+SLOW_CATCH_UP_S = 60.0
+# Gossip announces a member before its link is up. This allows for a few lost handshake packets.
+CONNECT_GRACE_S = 5.0
 
 
 class HealthStatus(Enum):
@@ -114,6 +118,8 @@ class NodeSnapshot(DriverSnapshot):
     String fields are empty when there is nothing to report.
 
     Attributes:
+        replaced: the dead members that another instance of their identity has replaced.
+        connecting: the members that joined in the last CONNECT_GRACE_S, and have no link yet.
         partition_summary: describes the failed members, if they make up half of the cluster.
         lagging_behind: the publishers that no longer wait for this node, because it is too slow.
         stalled_s, bottleneck: how long all broadcasts have been blocked, and by what.
@@ -121,7 +127,10 @@ class NodeSnapshot(DriverSnapshot):
         has_joined: a call to `join` has finished.
         isolated_s: how long the node has had no link.
         was_linked: the node has had a link since it started.
-        bundles, repaired: bundles delivered in the last minute, and how many were repairs.
+        is_catching_up: the node is fetching what it missed before a member or link came up.
+        fetching_s: how long it has been doing so without a pause.
+        bundles, repaired: bundles delivered in the last minute, and how many were repairs. Both
+            exclude the periods of catching up, whose repairs are in `caught_up`.
         grafts_failed: the ranges of missing messages that no peer supplied in the last minute.
         max_cached: the maximum number of cached messages.
         cached_s, cache_ttl_s: the cache's retention at the current message rate, and its TTL.
@@ -148,6 +157,8 @@ class NodeSnapshot(DriverSnapshot):
         ca_error: why the certificate no longer chains to a trusted CA.
     """
 
+    replaced: int = 0
+    connecting: int = 0
     partition_summary: str = ""
     lagging_behind: tuple[NodeId, ...] = ()
     stalled_s: float = 0.0
@@ -156,8 +167,11 @@ class NodeSnapshot(DriverSnapshot):
     has_joined: bool = True
     isolated_s: float = 0.0
     was_linked: bool = False
+    is_catching_up: bool = False
+    fetching_s: float = 0.0
     bundles: int = 0
     repaired: int = 0
+    caught_up: int = 0
     grafts_failed: int = 0
     max_cached: int = 1
     cached_s: float = float("inf")
@@ -210,14 +224,14 @@ def _connectivity(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Fin
     alive = snapshot.alive - len(snapshot.incompatible)
     links = snapshot.links
     last_error = f" (last: {snapshot.dial_error})" if snapshot.dial_error else ""
-    if links == 0 and alive + snapshot.dead > 0:
+    if links == 0 and alive + snapshot.dead > snapshot.replaced:
         others = "1 other member is alive" if alive == 1 else f"{alive} other members are alive"
         detail = others if alive else "this node had peers earlier"
         yield _unhealthy(
             f"no links, although {detail}: check UDP connectivity to the other members, and test "
             f"this node's certificate with `plumtree-quic connect`{last_error}"
         )
-    elif links < min(limits.min_peers_degraded, alive):
+    elif links < min(limits.min_peers_degraded, alive - snapshot.connecting):
         yield _degraded(
             f"connected to only {links} of {alive} other members, and min_peers_degraded is "
             f"{limits.min_peers_degraded}{last_error or _DIAL_HINT}"
@@ -382,7 +396,7 @@ def _backpressure(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Fi
 
 
 def _grafts(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
-    request_count = snapshot.grafts_failed + snapshot.repaired
+    request_count = snapshot.grafts_failed + snapshot.repaired + snapshot.caught_up
     failure_rate = snapshot.grafts_failed / request_count if request_count >= MIN_GRAFTS else 0.0
     if failure_rate > limits.graft_failure_rate_degraded:
         yield (
@@ -391,7 +405,7 @@ def _grafts(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
             "messages too early (raise message_cache_ttl or message_cache_max_size, or use a "
             "store), or links are lossy",
         )
-    if snapshot.overdue_ranges > limits.pending_grafts_degraded:
+    if snapshot.overdue_ranges > limits.pending_grafts_degraded and not snapshot.is_catching_up:
         yield _degraded(
             f"{snapshot.overdue_ranges} announced ranges have not arrived: this node or its "
             "neighbors are short of CPU, or links are lossy"
@@ -402,8 +416,16 @@ def _tree(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
     repair_rate = snapshot.repaired / snapshot.bundles if snapshot.bundles >= MIN_BUNDLES else 0.0
     if repair_rate > limits.repair_rate_degraded:
         yield _degraded(
-            f"{repair_rate:.0%} of bundles in the last minute arrived as repairs: this node is "
-            "catching up, or the broadcast tree is unstable because of CPU load or lossy links"
+            f"{repair_rate:.0%} of bundles in the last minute arrived as repairs: the broadcast "
+            "tree is unstable because of CPU load or lossy links"
+        )
+
+
+def _catch_up(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
+    if snapshot.fetching_s >= SLOW_CATCH_UP_S and (snapshot.caught_up or snapshot.overdue_ranges):
+        yield _degraded(
+            f"this node is still fetching missed messages after {snapshot.fetching_s:.0f} s: check "
+            "its CPU, disk and network"
         )
 
 
@@ -550,6 +572,7 @@ _RULES: tuple[Callable[[NodeSnapshot, HealthConfig], Iterator[_Finding]], ...] =
     _backpressure,
     _grafts,
     _tree,
+    _catch_up,
     _cache,
     _anti_entropy,
     _event_loop,

@@ -5,6 +5,7 @@ count as lost once they make up half of the cluster:
 
 - This node counts toward the cluster size, so in a cluster of two, a single failure is half.
 - A member that returns is no longer lost, even if it has restarted.
+- A member that has been replaced (replacements.py) is no longer lost.
 - A member that leaves is not lost, even if its leave message arrives after it was declared dead.
 - Members that fail and return one at a time, as in a rolling `kill -9`, never add up to half.
 """
@@ -75,7 +76,7 @@ class PartitionDetector:
             self._failed.clear()
 
     def on_alive(self, node_id: NodeId) -> None:
-        """Record that a member is alive again."""
+        """Record that a member is alive again, or has been replaced."""
         self._failed.pop(node_id, None)
         self._lost.pop(node_id, None)
 
@@ -106,7 +107,7 @@ class PartitionDetector:
             message = f"lost members did not return within {LOST_TTL_S / 60:.0f} minutes"
             names = format_members(self._expired)
             return "members.forgotten", f"{message} and are no longer counted: {names}"
-        return "members.returned", "all lost members have returned or left"
+        return "members.returned", "all lost members have returned, left or been replaced"
 
     def _expire(self, now: float) -> None:
         while self._failed and now - next(iter(self._failed.values())) >= FAILURE_WINDOW_S:

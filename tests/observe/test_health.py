@@ -111,6 +111,10 @@ def test_lone_first_node_is_healthy():
         ({"grafts_failed": 50, "repaired": 50}, DEGRADED, "50% of repair requests failed"),
         ({"grafts_failed": 20, "repaired": 80}, HEALTHY, ""),
         ({"overdue_ranges": 51}, DEGRADED, "51 announced ranges"),
+        ({"overdue_ranges": 51, "is_catching_up": True}, HEALTHY, ""),
+        ({"grafts_failed": 20, "caught_up": 80}, HEALTHY, ""),
+        ({"fetching_s": 59.0, "caught_up": 9_000}, HEALTHY, ""),
+        ({"fetching_s": 61.0, "caught_up": 9_000}, DEGRADED, "still fetching missed messages"),
         ({"repaired": 600}, DEGRADED, "60% of bundles"),
         ({"repaired": 40, "bundles": 49}, HEALTHY, ""),
         (
