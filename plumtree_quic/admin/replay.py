@@ -2,6 +2,7 @@
 
 import asyncio
 import hashlib
+import time
 from collections.abc import AsyncGenerator
 from typing import Any
 
@@ -12,10 +13,14 @@ from plumtree_quic.node.node import Node, lifecycle_of
 
 POLL_INTERVAL_S = 0.01
 BUFFER_SIZE = 1_024
+STORE_TIMEOUT_S = 30.0
 
 
 async def replay_stored(node: Node, request: dict[str, Any]) -> AsyncGenerator[dict[str, Any]]:
     """Replay the stored letters on the topic "source", and yield the outcome for each.
+
+    If the request sets "warnings", an object with only a "warning" comes first if the store does
+    not reach back to "since". Commands up to 0.4.0 would not understand it.
 
     Raises:
         PlumtreeError: the request is invalid, the node cannot publish, or letters were unreadable.
@@ -29,6 +34,9 @@ async def replay_stored(node: Node, request: dict[str, Any]) -> AsyncGenerator[d
     since = float(request.get("since", ""))
     async with node.subscribe(source, own=True, since=since, buffer=BUFFER_SIZE) as letters:
         lifecycle = lifecycle_of(node)
+        await _wait_for_history(node)
+        if request.get("warnings") and (warning := _describe_missing_period(node, since)):
+            yield {"warning": warning}
         # A subscription that has closed or failed says why in its last read.
         while letters.pending or not letters.is_open or not lifecycle.is_caught_up(letters):
             try:
@@ -59,6 +67,43 @@ async def replay_stored(node: Node, request: dict[str, Any]) -> AsyncGenerator[d
             await asyncio.sleep(0)  # a dry run need not suspend otherwise
     if node.stats()["sealed_unreadable"] > unreadable_before:
         raise PlumtreeError("some private messages were skipped, because their keys are missing")
+
+
+async def _wait_for_history(node: Node) -> None:
+    """Wait until the store has what peers retain from before this node joined."""
+    lifecycle = lifecycle_of(node)
+    if not lifecycle.running().status.is_fetching_history():
+        return
+    while lifecycle.running().status.is_fetching_history():  # noqa: ASYNC110
+        await asyncio.sleep(POLL_INTERVAL_S)
+    if not await lifecycle.running().driver.drain.wait_until_stored(STORE_TIMEOUT_S):
+        raise PlumtreeError("cannot write the fetched letters to the store: check its disk")
+
+
+def _describe_missing_period(node: Node, since: float) -> str:
+    """Say why the store may lack letters published after `since`, or return "" if it has all."""
+    stats = node.stats()
+    # A custom store may report only that it has evicted something.
+    unknown_ms = int(1000 * time.time()) if stats.get("store_evicted") else 0
+    evicted_until = stats.get("store_cutoff_ms", unknown_ms) / 1000
+    created_at = stats.get("store_created_ms", 0) / 1000
+    if evicted_until and since <= evicted_until:
+        return (
+            f"letters published up to {_format_time(evicted_until)} may be missing, because this "
+            "node's store has evicted messages that old; raise storage.retention and the size "
+            "limits to keep them longer"
+        )
+    if since < created_at and lifecycle_of(node).running().status.lacks_history():
+        return (
+            f"letters published before {_format_time(created_at)} may be missing, because this "
+            "node's store is newer, and earlier messages had expired on its peers; try a node with "
+            "an older store"
+        )
+    return ""
+
+
+def _format_time(timestamp: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(timestamp))
 
 
 def _fingerprint(letter: Message) -> bytes:

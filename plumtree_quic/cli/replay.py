@@ -38,7 +38,8 @@ def replay(
     Every subscriber of those topics receives them again. A message with several letters is
     published once. Letters stay in the store, so a second run publishes them again.
 
-    Exits with 1 if a letter cannot be replayed.
+    Warns if the store does not reach back as far as --since. Exits with 1 if a letter cannot be
+    replayed.
     """
     for warning in lint_subscription(topics):
         click.echo(f"warning: {warning}", err=True)
@@ -48,9 +49,13 @@ def replay(
         "topics": topics,
         "since": parse_since(max_age),
         "dry_run": dry_run,
+        "warnings": True,
     }
     counts: Counter[str] = Counter()
     for result in stream_results(socket_path(state_dir), request):
+        if "warning" in result:
+            click.echo(f"warning: {escape(result['warning'])}", err=True)
+            continue
         counts[result["outcome"]] += 1
         topic = "" if result["topic"] is None else f" [{result['topic']}]"
         reason = f": {result['reason']}" if "reason" in result else ""

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import time
 
 import pytest
 
@@ -10,8 +11,10 @@ from plumtree_quic.admin.control_client import socket_path, stream_results
 from plumtree_quic.admin.replay import BUFFER_SIZE, replay_stored
 from plumtree_quic.cli import main
 from plumtree_quic.testing import cluster
+from tests.rigs import inside
 from tests.rigs.clients import serving
 from tests.rigs.private import virtual
+from tests.rigs.waiting import WAIT_S
 
 
 @pytest.fixture(params=["memory", "sqlite"])
@@ -144,3 +147,65 @@ async def test_node_without_the_operation_is_called_too_old(node, tmp_path):
     results = stream_results(socket_path(tmp_path), {"op": "from the future"})
     with pytest.raises(PlumtreeError, match="too old for this command"):
         await asyncio.to_thread(list, results)
+
+
+# --- how far back the store reaches ---------------------------------------------------------------
+
+
+async def warnings_and_count(node, age_s):
+    request = {"source": "failed", "topics": "orders", "since": time.time() - age_s}
+    results = [each async for each in replay_stored(node, request | {"warnings": True})]
+    warnings = [each["warning"] for each in results if "warning" in each]
+    return warnings, len(results) - len(warnings)
+
+
+async def publish_letters(node, count, interval_s):
+    for number in range(count):
+        await node.broadcast(b"tea", "failed", headers=letter("orders", str(number)))
+        await asyncio.sleep(interval_s)
+
+
+@pytest.mark.parametrize("limit", [{"retention_s": 50.0}, {"messages_max": 2}])
+@virtual
+async def test_replay_warns_only_if_it_is_asked_for_an_evicted_period(limit):
+    async with cluster(1) as net, net.node("b", store=MemoryStore(**limit)) as node:
+        await net.converged()
+        await publish_letters(net[0], 4, 20.0)
+        assert await warnings_and_count(node, 55.0) == ([], 2)
+        (warning,), count = await warnings_and_count(node, 65.0)
+        assert count == 2
+        assert "store has evicted" in warning
+
+
+@virtual
+async def test_new_store_fetches_what_peers_retain_and_does_not_warn():
+    async with cluster(1) as net:
+        await publish_letters(net[0], 3, 5.0)
+        net.delay(0.1)
+        async with net.node("b", store=MemoryStore()) as node:
+            await net.converged()
+            assert await warnings_and_count(node, 3_600.0) == ([], 3)
+
+
+@virtual
+async def test_new_store_warns_about_the_time_that_its_peers_no_longer_retain():
+    async with cluster(1) as net:
+        await publish_letters(net[0], 3, 100.0)
+        async with net.node("b", store=MemoryStore()) as node:
+            await asyncio.sleep(30.0)
+            assert await warnings_and_count(node, 20.0) == ([], 0)
+            (warning,), _ = await warnings_and_count(node, 3_600.0)
+            assert "store is newer" in warning
+
+
+async def test_command_warns_about_evictions_also_after_a_restart(pki, tmp_path, replay):
+    async with serving(pki, tmp_path, store=SqliteStore(tmp_path / "db", messages_max=1)) as node:
+        for number in "12":
+            await node.broadcast(b"tea", "failed", headers=letter("orders.new", number))
+            await inside.drain(node).wait_until_stored(WAIT_S)
+        runs = [await replay("--dry-run", "--json")]
+    async with serving(pki, tmp_path, store=SqliteStore(tmp_path / "db")):
+        runs.append(await replay("--dry-run", "--json"))
+    for code, output, errors in runs:
+        assert (code, outcomes(output)) == (0, ["replayable"])
+        assert errors.startswith("warning: letters published up to ")
