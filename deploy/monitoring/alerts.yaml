@@ -5,11 +5,88 @@
 groups:
   - name: plumtree
     rules:
+      # --- counters
+      # increase() misses whatever was counted before the first sample of a series. These rules use
+      # a counter's whole value instead, if it is known to have started from 0 within the window:
+      # - Its node is younger than the window. Releases up to 0.4.0 report only the start of their
+      #   process. The subquery also finds a node that stopped between two evaluations.
+      # - The series is missing from an earlier scrape of its node, as with a new subscriber.
+      # Neither is true if Prometheus restarts, or first scrapes a node that has long been running.
+      - record: plumtree:losses:increase5m
+        expr: >-
+          max_over_time((plumtree_losses_total > 0
+          and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 300
+          )[1m:5s])
+          or increase(plumtree_losses_total[5m]) > 0
+      - record: plumtree:store_errors:increase5m
+        expr: >-
+          max_over_time((plumtree_store_errors_total > 0
+          and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 300
+          )[1m:5s])
+          or increase(plumtree_store_errors_total[5m]) > 0
+      # The increase is larger if it includes an earlier process on the same target.
+      - record: plumtree:handshakes_refused:increase10m
+        expr: >-
+          max_over_time((plumtree_handshakes_refused_total > 0
+          and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 600
+          )[1m:5s])
+          unless increase(plumtree_handshakes_refused_total[10m]) > plumtree_handshakes_refused_total
+          or increase(plumtree_handshakes_refused_total[10m]) > 0
+      - record: plumtree:dead_letters:increase15m
+        expr: >-
+          max_over_time((plumtree_subscriber_dead_letters_total > 0
+          and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 900
+          )[1m:5s])
+          or plumtree_subscriber_dead_letters_total > 0 and count_over_time(plumtree_subscriber_dead_letters_total[15m])
+          < ignoring (subscriber, group) group_left count_over_time(plumtree_health_status[15m])
+          or increase(plumtree_subscriber_dead_letters_total[15m]) > 0
+      - record: plumtree:subscriber_calls:increase5m
+        expr: >-
+          plumtree_subscriber_duration_seconds_count
+          and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 300
+          or plumtree_subscriber_duration_seconds_count and count_over_time(plumtree_subscriber_duration_seconds_count[5m])
+          < ignoring (subscriber, group) group_left count_over_time(plumtree_health_status[5m])
+          or increase(plumtree_subscriber_duration_seconds_count[5m])
+      - record: plumtree:subscriber_failed:increase5m
+        expr: >-
+          plumtree_subscriber_failed_total
+          and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 300
+          or plumtree_subscriber_failed_total and count_over_time(plumtree_subscriber_failed_total[5m])
+          < ignoring (subscriber, group, reason) group_left count_over_time(plumtree_health_status[5m])
+          or increase(plumtree_subscriber_failed_total[5m])
+      - record: plumtree:handler_calls:increase5m
+        expr: >-
+          plumtree_handler_duration_seconds_count
+          and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 300
+          or plumtree_handler_duration_seconds_count and count_over_time(plumtree_handler_duration_seconds_count[5m])
+          < ignoring (handler) group_left count_over_time(plumtree_health_status[5m])
+          or increase(plumtree_handler_duration_seconds_count[5m])
+      - record: plumtree:handler_failed:increase5m
+        expr: >-
+          plumtree_handler_failed_total
+          and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 300
+          or plumtree_handler_failed_total and count_over_time(plumtree_handler_failed_total[5m])
+          < ignoring (handler, reason) group_left count_over_time(plumtree_health_status[5m])
+          or increase(plumtree_handler_failed_total[5m])
+      - record: plumtree:request_calls:increase5m
+        expr: >-
+          plumtree_request_duration_seconds_count
+          and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 300
+          or plumtree_request_duration_seconds_count and count_over_time(plumtree_request_duration_seconds_count[5m])
+          < ignoring (handler) group_left count_over_time(plumtree_health_status[5m])
+          or increase(plumtree_request_duration_seconds_count[5m])
+      - record: plumtree:request_failed:increase5m
+        expr: >-
+          plumtree_request_failed_total
+          and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 300
+          or plumtree_request_failed_total and count_over_time(plumtree_request_failed_total[5m])
+          < ignoring (handler, reason) group_left count_over_time(plumtree_health_status[5m])
+          or increase(plumtree_request_failed_total[5m])
       # --- the application
       - alert: PlumtreeSubscriberFailing
         expr: >-
-          sum by (job, subscriber, group) (rate(plumtree_subscriber_failed_total[5m]))
-          / sum by (job, subscriber, group) (rate(plumtree_subscriber_duration_seconds_count[5m])) > 0.05
+          sum by (job, subscriber, group) (plumtree:subscriber_failed:increase5m)
+          / sum by (job, subscriber, group) (plumtree:subscriber_calls:increase5m) > 0.05
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -18,7 +95,7 @@ groups:
           description: "See `subscriber.error`, `subscriber.retry` and `payload.invalid` in the log."
       - alert: PlumtreeDeadLetters
         expr: >-
-          sum by (job, subscriber, group) (increase(plumtree_subscriber_dead_letters_total[15m])) > 0
+          sum by (job, subscriber, group) (plumtree:dead_letters:increase15m) > 0
         labels: {severity: warning}
         annotations:
           runbook: docs/monitoring.md#plumtreedeadletters
@@ -78,8 +155,8 @@ groups:
           description: "They are lost at 100%. Start or add replicas."
       - alert: PlumtreeHandlerFailing
         expr: >-
-          sum by (job, handler) (rate(plumtree_handler_failed_total{reason!="unanswered"}[5m]))
-          / sum by (job, handler) (rate(plumtree_handler_duration_seconds_count[5m])) > 0.05
+          sum by (job, handler) (plumtree:handler_failed:increase5m{reason!="unanswered"})
+          / sum by (job, handler) (plumtree:handler_calls:increase5m) > 0.05
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -89,8 +166,8 @@ groups:
       # PlumtreeHandlerFailing covers the requests whose handler raised.
       - alert: PlumtreeRequestsFailing
         expr: >-
-          sum by (job, handler) (rate(plumtree_request_failed_total{reason!~"error|canceled"}[5m]))
-          / sum by (job, handler) (rate(plumtree_request_duration_seconds_count[5m])) > 0.05
+          sum by (job, handler) (plumtree:request_failed:increase5m{reason!~"error|canceled"})
+          / sum by (job, handler) (plumtree:request_calls:increase5m) > 0.05
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -116,7 +193,7 @@ groups:
       - alert: PlumtreePublisherRejected
         expr: >-
           sum by (job, instance)
-          (increase(plumtree_losses_total{reason=~"bundles_not_allowed|bundles_plaintext"}[5m])) > 0
+          (plumtree:losses:increase5m{reason=~"bundles_not_allowed|bundles_plaintext"}) > 0
         labels: {severity: warning}
         annotations:
           runbook: docs/monitoring.md#plumtreepublisherrejected
@@ -149,12 +226,13 @@ groups:
           summary: "{{ $labels.instance }} is degraded"
           description: "Run `plumtree-quic status` on that node for the reason."
       # Nodes remember a dead member for up to a day, or an hour if it has an instance name. The
-      # alert resolves earlier if the member is replaced, that is, if the number of live members
-      # returns to its one-day maximum. Members that leave gracefully do not count as dead.
+      # alert resolves earlier if another instance of its identity replaces it, or if the number of
+      # live members returns to its one-day maximum. Members that leave gracefully are not dead.
       - alert: PlumtreeMemberDead
         expr: >-
           max by (job) (
-          plumtree_members{state="dead"} > 0
+          (plumtree_members{state="dead"} - ignoring (state) plumtree_members_replaced
+          or ignoring (state) plumtree_members{state="dead"}) > 0
           unless ignoring (state) (
           plumtree_members{state="alive"} == max_over_time(plumtree_members{state="alive"}[1d])
           and plumtree_members{state="alive"} > min_over_time(plumtree_members{state="alive"}[1d])))
@@ -189,11 +267,13 @@ groups:
             A certificate, key, CA, CRL or policy file is unusable. The node keeps the previous
             version until it restarts. `plumtree-quic status` on that node names the file and the
             error.
+      # Nodes are scraped at different moments, so their counts differ throughout a rolling update.
+      # Fire only if the recent counts of two nodes do not overlap.
       - alert: PlumtreeSplit
         expr: >-
-          max by (job) (plumtree_members{state="alive"})
-          != min by (job) (plumtree_members{state="alive"})
-        for: 5m
+          max by (job) (min_over_time(plumtree_members{state="alive"}[90s]) and plumtree_members)
+          > min by (job) (max_over_time(plumtree_members{state="alive"}[90s]) and plumtree_members)
+        for: 4m
         labels: {severity: critical}
         annotations:
           runbook: docs/monitoring.md#plumtreesplit
@@ -216,19 +296,19 @@ groups:
       # Three reasons have their own alerts. `tree_refused` also counts what the policy rejected.
       - alert: PlumtreeLosses
         expr: >-
-          increase(plumtree_losses_total{reason!~"sealed_unreadable|bundles_not_allowed|bundles_plaintext"}[5m]) > 0
+          plumtree:losses:increase5m{reason!~"sealed_unreadable|bundles_not_allowed|bundles_plaintext"} > 0
           unless (
-          plumtree_losses_total{reason="tree_refused"} and on (job, instance) (
-          sum by (job, instance) (increase(plumtree_losses_total{reason="tree_refused"}[5m]))
+          plumtree:losses:increase5m{reason="tree_refused"} and on (job, instance) (
+          sum by (job, instance) (plumtree:losses:increase5m{reason="tree_refused"})
           <= sum by (job, instance)
-          (increase(plumtree_losses_total{reason=~"bundles_not_allowed|bundles_plaintext"}[5m]))))
+          (plumtree:losses:increase5m{reason=~"bundles_not_allowed|bundles_plaintext"})))
         labels: {severity: warning}
         annotations:
           runbook: docs/monitoring.md#plumtreelosses
           summary: "{{ $labels.instance }} lost or rejected messages: {{ $labels.reason }}"
           description: "See docs/metrics.md#loss-counters for the meaning of each reason."
       - alert: PlumtreeCannotDecrypt
-        expr: increase(plumtree_losses_total{reason="sealed_unreadable"}[5m]) > 0
+        expr: plumtree:losses:increase5m{reason="sealed_unreadable"} > 0
         labels: {severity: warning}
         annotations:
           runbook: docs/monitoring.md#plumtreecannotdecrypt
@@ -244,6 +324,8 @@ groups:
           description: >-
             These members can miss messages. `plumtree-quic status` on that node names them. Check
             their CPU, disk and network.
+      # This alert and the next wait for twice their window, so a burst at startup cannot fire them,
+      # whether or not it was scraped.
       - alert: PlumtreeSlowDelivery
         expr: >-
           histogram_quantile(0.99, sum by (job, le) (rate(plumtree_delivery_latency_seconds_bucket[5m])))
@@ -277,7 +359,7 @@ groups:
           summary: "The event loop of {{ $labels.instance }} repeatedly stalls for {{ $value | humanizeDuration }}"
           description: "Blocking code is running on the event loop, or the process is short of CPU."
       - alert: PlumtreeStoreFailing
-        expr: increase(plumtree_store_errors_total[5m]) > 0
+        expr: plumtree:store_errors:increase5m > 0
         labels: {severity: critical}
         annotations:
           runbook: docs/monitoring.md#plumtreestorefailing
@@ -313,7 +395,7 @@ groups:
       - alert: PlumtreeHandshakesRefused
         expr: >-
           sum by (job, instance, reason)
-          (increase(plumtree_handshakes_refused_total{reason!~"by_peer|overloaded|unfinished"}[10m])) > 3
+          (plumtree:handshakes_refused:increase10m{reason!~"by_peer|overloaded|unfinished"}) > 3
         labels: {severity: warning}
         annotations:
           runbook: docs/monitoring.md#plumtreehandshakesrefused

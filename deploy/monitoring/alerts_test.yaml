@@ -758,3 +758,148 @@ tests:
               runbook: docs/monitoring.md#plumtreepoliciesdiffer
               summary: "Members of c have different policies or CRLs"
               description: "Compare the digests in `plumtree-quic members`, and finish the rollout."
+
+  - name: what a node counted before its first scrape fires once, unless the node is old
+    interval: 1m
+    input_series:
+      - series: 'plumtree_uptime_seconds{job="c", instance="new"}'
+        values: "_x20 40+60x30"
+      - series: 'plumtree_store_errors_total{job="c", instance="new", operation="read"}'
+        values: "_x20 1x30"
+      # The same count before and after a restart.
+      - series: 'plumtree_uptime_seconds{job="c", instance="restarted"}'
+        values: "9000+60x19 40+60x30"
+      - series: 'plumtree_store_errors_total{job="c", instance="restarted", operation="read"}'
+        values: "1x50"
+      - series: 'plumtree_uptime_seconds{job="c", instance="restarted-cleanly"}'
+        values: "9000+60x19 40+60x30"
+      - series: 'plumtree_store_errors_total{job="c", instance="restarted-cleanly", operation="read"}'
+        values: "7x19 0x30"
+      # Release 0.4.0 has no uptime.
+      - series: 'process_start_time_seconds{job="c", instance="0.4.0"}'
+        values: "_x20 1160x30"
+      - series: 'plumtree_store_errors_total{job="c", instance="0.4.0", operation="read"}'
+        values: "_x20 1x30"
+      # A node that started long after its process.
+      - series: 'process_start_time_seconds{job="c", instance="new"}'
+        values: "_x20 0x30"
+      - series: 'plumtree_uptime_seconds{job="c", instance="old"}'
+        values: "_x20 9000+60x30"
+      - series: 'plumtree_store_errors_total{job="c", instance="old", operation="read"}'
+        values: "_x20 7x30"
+      # Prometheus is down for ten minutes.
+      - series: 'plumtree_uptime_seconds{job="c", instance="unscraped"}'
+        values: "9000+60x9 _x10 10200+60x30"
+      - series: 'plumtree_store_errors_total{job="c", instance="unscraped", operation="read"}'
+        values: "7x9 _x10 7x30"
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="PlumtreeStoreFailing"})
+        eval_time: 21m
+        exp_samples:
+          - {labels: '{instance="new"}', value: 1}
+          - {labels: '{instance="restarted"}', value: 1}
+          - {labels: '{instance="0.4.0"}', value: 1}
+    alert_rule_test:
+      - eval_time: 27m
+        alertname: PlumtreeStoreFailing
+        exp_alerts: []
+
+  - name: every event alert sees a node that lived between two evaluations
+    interval: 15s
+    input_series:
+      - series: 'plumtree_uptime_seconds{job="c", instance="a"}'
+        values: "_ 10 stale"
+      - series: 'plumtree_losses_total{job="c", instance="a", reason="order_gaps"}'
+        values: "_ 1 stale"
+      - series: 'plumtree_losses_total{job="c", instance="a", reason="sealed_unreadable"}'
+        values: "_ 1 stale"
+      - series: 'plumtree_losses_total{job="c", instance="a", reason="bundles_not_allowed"}'
+        values: "_ 2 stale"
+      - series: 'plumtree_losses_total{job="c", instance="a", reason="tree_refused"}'
+        values: "_ 2 stale"
+      - series: 'plumtree_subscriber_dead_letters_total{job="c", instance="a", subscriber="charge"}'
+        values: "_ 1 stale"
+      - series: 'plumtree_store_errors_total{job="c", instance="a", operation="commit"}'
+        values: "_ 1 stale"
+      - series: 'plumtree_handshakes_refused_total{job="c", instance="a", reason="expired"}'
+        values: "_ 4 stale"
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="PlumtreeLosses"}', value: 1}
+          - {labels: '{alertname="PlumtreeCannotDecrypt"}', value: 1}
+          - {labels: '{alertname="PlumtreePublisherRejected"}', value: 1}
+          - {labels: '{alertname="PlumtreeDeadLetters"}', value: 1}
+          - {labels: '{alertname="PlumtreeStoreFailing"}', value: 1}
+          - {labels: '{alertname="PlumtreeHandshakesRefused"}', value: 1}
+    alert_rule_test: []
+
+  - name: a series that appears on an old node counts from 0, unless the node is new to Prometheus
+    interval: 1m
+    input_series:
+      - series: 'plumtree_health_status{job="c", instance="a"}'
+        values: "_x18 0x30"
+      - series: 'plumtree_subscriber_dead_letters_total{job="c", instance="a", subscriber="old"}'
+        values: "_x18 7x30"
+      - series: 'plumtree_subscriber_dead_letters_total{job="c", instance="a", subscriber="new"}'
+        values: "_x20 1x28"
+      - series: 'plumtree_subscriber_duration_seconds_count{job="c", instance="a", subscriber="new"}'
+        values: "_x20 9x28"
+      - series: 'plumtree_subscriber_failed_total{job="c", instance="a", subscriber="new", reason="error"}'
+        values: "_x20 3x28"
+      - series: 'plumtree_handler_duration_seconds_count{job="c", instance="a", handler="new"}'
+        values: "_x20 9x28"
+      - series: 'plumtree_handler_failed_total{job="c", instance="a", handler="new", reason="error"}'
+        values: "_x20 3x28"
+      - series: 'plumtree_request_duration_seconds_count{job="c", instance="a", handler="new"}'
+        values: "_x20 9x28"
+      - series: 'plumtree_request_failed_total{job="c", instance="a", handler="new", reason="timeout"}'
+        values: "_x20 3x28"
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS)
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="PlumtreeDeadLetters"}', value: 1}
+          - {labels: '{alertname="PlumtreeSubscriberFailing"}', value: 1}
+          - {labels: '{alertname="PlumtreeHandlerFailing"}', value: 1}
+          - {labels: '{alertname="PlumtreeRequestsFailing"}', value: 1}
+      # A single burst is not a lasting failure rate.
+      - expr: count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="PlumtreeDeadLetters"}', value: 1}
+    alert_rule_test:
+      - eval_time: 36m
+        alertname: PlumtreeDeadLetters
+        exp_alerts: []
+
+  - name: a replaced member is not dead, even if the cluster was larger during a rolling update
+    interval: 1m
+    input_series:
+      - series: 'plumtree_members{job="c", instance="a", state="alive"}'
+        values: "3 4 3 1 2x16 3x10"
+      - series: 'plumtree_members{job="c", instance="a", state="dead"}'
+        values: "0 0 0 2x28"
+      - series: 'plumtree_members_replaced{job="c", instance="a"}'
+        values: "0 0 0 0 1x16 2x10"
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="PlumtreeMemberDead", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: "{}", value: 1}]
+    alert_rule_test:
+      - eval_time: 21m
+        alertname: PlumtreeMemberDead
+        exp_alerts: []
+
+  - name: a long rolling update does not fire PlumtreeSplit, although the scrapes never agree
+    interval: 1m
+    input_series:
+      - series: 'plumtree_members{job="c", instance="a", state="alive"}'
+        values: "9 8 9 8 9 8 9 8 9 8 9"
+      - series: 'plumtree_members{job="c", instance="b", state="alive"}'
+        values: "8 9 8 9 8 9 8 9 8 9 8"
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: PlumtreeSplit
+        exp_alerts: []

@@ -133,7 +133,13 @@ def test_page_lists_every_health_threshold():
 
 def rules():
     (group,) = yaml.safe_load(ALERTS.read_text())["groups"]
-    return group["rules"]
+    return [rule for rule in group["rules"] if "alert" in rule]
+
+
+def recording_rules():
+    """Return each recording rule's expression, by name."""
+    (group,) = yaml.safe_load(ALERTS.read_text())["groups"]
+    return {rule["record"]: rule["expr"] for rule in group["rules"] if "record" in rule}
 
 
 def alerts():
@@ -164,8 +170,16 @@ def panels():
     return shown
 
 
+def source_of(expression):
+    return re.search(r"increase\((\w+)", expression)[1]
+
+
 def expressions():
-    yield from alerts().items()
+    recorded = recording_rules()
+    yield from recorded.items()
+    for name, expression in alerts().items():
+        # Check the labels of a recorded series against the counter that it comes from.
+        yield name, re.sub(r"plumtree:[\w:]+", lambda m: source_of(recorded[m[0]]), expression)
     for title, shown in panels().items():
         yield from ((title, each) for each in shown)
 
@@ -271,17 +285,17 @@ async def test_prometheus_answers_every_dashboard_query_with_data(pki, tmp_path)
     for title, shown in panels().items():
         suffix = " > 0" if title.startswith(quiet) else " or vector(0)"
         pending |= {(title, each.removesuffix(suffix)) for each in shown}
-    async with incident(pki, tmp_path) as shop, prometheus(tmp_path, shop.addresses) as query:
+    async with incident(pki, tmp_path) as shop, prometheus(tmp_path, shop.addresses) as server:
         deadline = time.monotonic() + WAIT_S
         while pending and time.monotonic() < deadline:
             await shop.cause_trouble()
             shop.orders.measures().grafts.latency.observe(0.01)  # loopback loses nothing
             pending = {
-                (title, each) for title, each in pending if not has_number(await query(each))
+                (title, each) for title, each in pending if not has_number(await server.query(each))
             }
         assert pending == set()
         for _, expression in expressions():
-            await query(expression)
+            await server.query(expression)
 
 
 def test_dashboard_panels_have_unique_ids_and_do_not_overlap():

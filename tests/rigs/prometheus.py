@@ -4,8 +4,11 @@ import asyncio
 import contextlib
 import json
 import shutil
+import socket
+from pathlib import Path
 from urllib.parse import urlencode
 
+import attrs
 import pytest
 
 from tests.rigs.http import parse, send
@@ -13,43 +16,66 @@ from tests.rigs.relay import free_port
 from tests.rigs.waiting import SPARE_HOST, WAIT_S
 
 
-@contextlib.asynccontextmanager
-async def prometheus(folder, targets):
-    """Scrape `targets` as the job "plumtree". Yield a function that returns a query's result."""
-    if shutil.which("prometheus") is None:
-        pytest.skip("Prometheus is not installed (Debian's package prometheus has it)")
-    job = {
-        "job_name": "plumtree",
-        "scrape_interval": "1s",
-        "static_configs": [{"targets": targets}],
-    }
-    (folder / "prometheus.yml").write_text(json.dumps({"scrape_configs": [job]}))
-    address = f"{SPARE_HOST}:{free_port(SPARE_HOST)}"
+@attrs.frozen
+class Server:
+    address: str
 
-    async def get(path):
-        return parse(await send(address, f"GET {path} HTTP/1.0\r\n\r\n".encode()))
+    async def get(self, path):
+        return parse(await send(self.address, f"GET {path} HTTP/1.0\r\n\r\n".encode()))
 
-    async def query(expression):
-        response = await get(f"/api/v1/query?{urlencode({'query': expression})}")
+    async def query(self, expression):
+        response = await self.get(f"/api/v1/query?{urlencode({'query': expression})}")
         assert response.status == 200, (expression, response.body)
         return response.json()["data"]["result"]
 
+    async def rule_problems(self):
+        """Describe the rules whose last evaluation did not succeed."""
+        groups = (await self.get("/api/v1/rules")).json()["data"]["groups"]
+        assert groups, "no rules are loaded"
+        return [
+            f"cannot evaluate {rule['name']}: {rule.get('lastError')}"
+            for group in groups
+            for rule in group["rules"]
+            if rule["health"] != "ok"
+        ]
+
+
+@contextlib.asynccontextmanager
+async def prometheus(folder, targets, *, rules=None, host=SPARE_HOST):
+    """Yield a server that scrapes the job "plumtree", and evaluates `rules`, every second.
+
+    `targets` is a list of addresses, or the path of a file for service discovery.
+    """
+    if shutil.which("prometheus") is None:
+        pytest.skip("Prometheus is not installed (Debian's package prometheus has it)")
+    job = {"job_name": "plumtree"}
+    if isinstance(targets, Path):
+        job["file_sd_configs"] = [{"files": [str(targets)], "refresh_interval": "1s"}]
+    else:
+        job["static_configs"] = [{"targets": targets}]
+    config = {
+        "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
+        "rule_files": [str(rules)] if rules else [],
+        "scrape_configs": [job],
+    }
+    (folder / "prometheus.yml").write_text(json.dumps(config))
+    server = Server(f"{host}:{free_port(host, socket.SOCK_STREAM)}")
     process = await asyncio.create_subprocess_exec(
         "prometheus",
         # Debian's defaults are the system's own configuration and data.
         f"--config.file={folder / 'prometheus.yml'}",
         f"--storage.tsdb.path={folder / 'prometheus'}",
-        f"--web.listen-address={address}",
+        f"--web.listen-address={server.address}",
         "--log.level=warn",
     )
     try:
         async with asyncio.timeout(WAIT_S):
             while True:
                 with contextlib.suppress(OSError):
-                    if (await get("/-/ready")).status == 200:
+                    if (await server.get("/-/ready")).status == 200:
                         break
                 await asyncio.sleep(0.1)
-        yield query
+        yield server
     finally:
         with contextlib.suppress(ProcessLookupError):
             process.kill()

@@ -45,9 +45,9 @@ class Faults:
     replay: float = 0.0
 
 
-def free_port(host):
-    """Return a UDP port on `host` that is currently unused."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+def free_port(host, kind=socket.SOCK_DGRAM):
+    """Return a port on `host` that is currently unused, by default for UDP."""
+    with socket.socket(socket.AF_INET, kind) as probe:
         probe.bind((host, 0))
         return probe.getsockname()[1]
 
