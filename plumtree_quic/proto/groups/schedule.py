@@ -1,7 +1,7 @@
 """Chooses which of a replica's own messages starts next."""
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from hashlib import blake2b
 from typing import NamedTuple
 
@@ -9,8 +9,8 @@ import attrs
 
 from plumtree_quic.concurrency.keyed_queue import KeyedQueue
 from plumtree_quic.messages.groups import KEY_DIGEST_BYTES, Running, Suspicion
-from plumtree_quic.proto.groups.backlog import Declined, Entry
-from plumtree_quic.proto.groups.isolation import Isolation
+from plumtree_quic.proto.groups.backlog import Backlog, Declined, Entry
+from plumtree_quic.proto.groups.isolation import Isolation, patience_s
 
 _ANNOUNCED = (Suspicion.TAKEN_OVER, Suspicion.SUSPECT)
 # How many keys can wait for other replicas before the search for a free key stops.
@@ -57,17 +57,31 @@ class Schedule:
     _queue: KeyedQueue[Entry] = attrs.field(factory=KeyedQueue)
     # Messages that are next for their key, but could not start.
     _blocked: deque[Entry] = attrs.field(factory=deque)
-    _paused_until_counter: int = 0
+    # Suspects that are next for their key. Other keys overtake them.
+    _suspects: list[Entry] = attrs.field(factory=list)
+    # The suspects that are running or claimed.
+    _active_suspects: set[Entry] = attrs.field(factory=set)
+    # Whether reports say that the suspect runs alone, and the first report since that changed.
+    _is_alone: bool = False
+    _alone_counter: int = 0
 
     @property
     def waiting_count(self) -> int:
         """The number of messages that have not started."""
-        return len(self._queue) + len(self._blocked) + len(self.claims)
+        return len(self._queue) + len(self._blocked) + len(self._suspects) + len(self.claims)
+
+    @property
+    def is_full_of_suspects(self) -> bool:
+        """See `Participant`."""
+        return len(self._active_suspects) >= self._concurrency
 
     def clear(self) -> None:
         """Remove the messages that have not started."""
         self._queue = KeyedQueue(entry.key for entry in self.running)
         self._blocked.clear()
+        self._suspects.clear()
+        for entry in self.claims:
+            self._end_call(entry)
         self.claims.clear()
         self.predecessors.clear()
 
@@ -77,65 +91,122 @@ class Schedule:
             self._queue.add(entry.key, entry)
 
     def listing(self) -> Iterable[tuple[Entry, Suspicion]]:
-        """Return the running and claimed messages."""
-        return (self.running | {entry: claim.level for entry, claim in self.claims.items()}).items()
+        """Return the running and claimed messages. A suspect is listed as such only if alone."""
+        levels = self.running | {entry: claim.level for entry, claim in self.claims.items()}
+        if not self._is_alone:
+            levels.update(dict.fromkeys(self._active_suspects, Suspicion.TAKEN_OVER))
+        return levels.items()
 
     def take(
         self,
-        suspicion_of: Callable[[Entry], Suspicion],
+        backlog: Backlog,
         declined: Declined | None,
         delivered_counter: float,
         next_counter: int,
         now: float,
+        *,
+        is_complete: bool,
     ) -> Entry | None:
         """Start a message that was not published after `declined`.
 
-        Every replica has received the reports up to `delivered_counter`.
+        Every replica has received the reports up to `delivered_counter`. `is_complete` is false
+        while the backlog is being assigned.
         """
-        if self._paused_until_counter > delivered_counter or self._isolation.excludes(self, now):
-            return None
         while entry := next(iter(self.claims), None):
             if self.claims[entry].counter > delivered_counter:
                 break
             level = self.claims.pop(entry).level
             if not entry.is_done:
-                return self._start(entry, level, now)
+                self.running[entry] = level
+                return entry
+            self._end_call(entry)
             self._queue.release(entry.key)
-        if not (self.running or self.claims):
-            self._isolation.release(self)
-        while self._has_capacity() and (entry := self._next(declined)):
-            if entry.is_done:
-                self._queue.release(entry.key)
-                continue
-            if entry.is_given_back:
-                continue  # its key stays blocked, so that later messages cannot overtake it
-            level = suspicion_of(entry)
-            if level is Suspicion.SUSPECT and not self._isolate(now):
-                self._blocked.appendleft(entry)
+        while self._has_capacity():
+            if self._suspects and self._isolation.may_start_suspect(now):
+                self._recheck_suspects(backlog, declined)
+            other = self._peek(backlog, declined)
+            self.update_isolation(delivered_counter, next_counter, now)
+            if (entry := self._choose(other, backlog, now, is_complete=is_complete)) is None:
                 break
+            level = backlog.suspicion_of(entry)
+            is_suspect = level is Suspicion.SUSPECT
+            crash_count = backlog.crash_count(entry) if is_suspect else 0
+            self._isolation.calls[entry] = now + patience_s(crash_count)
+            if is_suspect:
+                self._active_suspects.add(entry)
             if level not in _ANNOUNCED or next_counter <= delivered_counter:
-                return self._start(entry, level, now)
+                self.running[entry] = level
+                self.update_isolation(delivered_counter, next_counter, now)
+                return entry
             self.claims[entry] = Claim(next_counter, level)
             self.awaited_counter = next_counter
+        self.update_isolation(delivered_counter, next_counter, now)
         return None
 
-    def _isolate(self, now: float) -> bool:
-        """Return whether a suspect would run alone. Other groups pause once this one is idle."""
-        if self.running or self.claims:
-            return False
-        self._isolation.acquire(self, now)
-        return not self._isolation.must_wait(now)
+    def _has_capacity(self) -> bool:
+        return len(self.running) + len(self.claims) < self._concurrency
 
-    def _start(self, entry: Entry, level: Suspicion, now: float) -> Entry:
-        self.running[entry] = level
-        self._isolation.started_at[entry] = now
+    def _recheck_suspects(self, backlog: Backlog, declined: Declined | None) -> None:
+        """Put back the suspects that were cleared, finished or blocked while they waited."""
+        suspects = self._suspects
+        self._suspects = []
+        for each in suspects:
+            is_suspect = backlog.suspicion_of(each) is Suspicion.SUSPECT
+            is_due = is_suspect and not self._is_blocked(each, declined)
+            (self._suspects if is_due else self._blocked).append(each)
+
+    def _peek(self, backlog: Backlog, declined: Declined | None) -> Entry | None:
+        """Return the next message that is no suspect, and leave it at the front of `_blocked`."""
+        while entry := self._next(declined):
+            if entry.is_done:
+                self._queue.release(entry.key)
+            elif entry.is_given_back:
+                pass  # its key stays blocked, so that later messages cannot overtake it
+            elif backlog.suspicion_of(entry) is Suspicion.SUSPECT:
+                self._suspects.append(entry)
+            else:
+                self._blocked.appendleft(entry)
+                break
         return entry
 
-    def _has_capacity(self) -> bool:
-        count = len(self.running) + len(self.claims)
-        if count == 1 and any(level is Suspicion.SUSPECT for _, level in self.listing()):
-            return False
-        return count < self._concurrency
+    def _choose(
+        self, other: Entry | None, backlog: Backlog, now: float, *, is_complete: bool
+    ) -> Entry | None:
+        """Remove and return a suspect or `other`, whichever may start."""
+        isolation = self._isolation
+        if other is None and is_complete:
+            isolation.held_since.pop(self, None)
+        is_blocked = isolation.alone is self or (isolation.alone and isolation.is_enabled)
+        if self._suspects and not is_blocked and isolation.may_start_suspect(now):
+            suspect = max(self._suspects, key=backlog.crash_count)
+            self._suspects.remove(suspect)
+            return suspect
+        if other is None:
+            return None
+        if is_blocked or isolation.is_paused(now):
+            isolation.held_since.setdefault(self, now)
+            return None
+        return self._blocked.popleft()
+
+    def update_isolation(self, delivered_counter: float, next_counter: int, now: float) -> None:
+        """Announce whether a suspect runs alone. Call this periodically, also if slots are full."""
+        isolation = self._isolation
+        if count := len(self._active_suspects) + len(self._suspects) * self._has_capacity():
+            isolation.suspect_counts[self] = count
+        else:
+            isolation.suspect_counts.pop(self, None)
+        suspect = next(iter(self._active_suspects), None)
+        is_alone = suspect is not None and isolation.is_alone(suspect, now)
+        self._set_alone(next_counter, is_alone=is_alone)
+        if is_alone:
+            isolation.alone = self
+        elif isolation.alone is self and self._alone_counter <= delivered_counter:
+            isolation.alone = None
+
+    def _set_alone(self, next_counter: int, *, is_alone: bool) -> None:
+        if is_alone != self._is_alone:
+            self._is_alone = is_alone
+            self._alone_counter = self.awaited_counter = next_counter
 
     def _next(self, declined: Declined | None) -> Entry | None:
         for entry in self._blocked:
@@ -159,11 +230,14 @@ class Schedule:
             del self.predecessors[entry]
         return bool(self.remote_keys) and key_digest(entry) in self.remote_keys
 
-    def finish(self, entry: Entry, next_counter: int) -> None:
+    def finish(self, entry: Entry, next_counter: int, now: float) -> None:
         """End a running message, so that the next one with its key can start."""
-        del self._isolation.started_at[entry]
+        self._end_call(entry)
         if self.running.pop(entry) is Suspicion.SUSPECT:
-            # If the next call killed the process before this was reported, the suspect would be
-            # blamed.
-            self._paused_until_counter = self.awaited_counter = next_counter
+            self._set_alone(next_counter, is_alone=False)
+            self._isolation.on_suspect_finished(now)
         self._queue.release(entry.key)
+
+    def _end_call(self, entry: Entry) -> None:
+        del self._isolation.calls[entry]
+        self._active_suspects.discard(entry)

@@ -7,7 +7,7 @@ from operator import attrgetter
 import pytest
 
 from plumtree_quic.messages.groups import Mark, Suspicion
-from plumtree_quic.proto.groups.isolation import MAX_DELAY_S
+from plumtree_quic.proto.groups.isolation import DRAIN_S
 from plumtree_quic.testing import cluster
 from tests.rigs.private import take_all, virtual
 from tests.rigs.workers import Worker, publish, sleeps, start
@@ -136,7 +136,7 @@ async def test_suspect_and_other_groups_wait_for_each_other_within_a_limit(are_c
     async def wait_for(worker):
         if not are_calls_stuck:
             worker.gate.set()
-        await asyncio.sleep(MAX_DELAY_S if are_calls_stuck else 2.0)
+        await asyncio.sleep(DRAIN_S if are_calls_stuck else 2.0)
 
     async with cluster(1) as net:
         bill = await start(net, "w", is_open=False)
