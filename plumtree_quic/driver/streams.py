@@ -36,15 +36,18 @@ class Streams:
         """Return each origin, with the epoch and sequence number where an ordered reader starts.
 
         A reader of the store starts at the oldest epoch, with None for the sequence number. Any
-        other reader starts at the next message, and origins with gaps are omitted.
+        other reader starts at the next message. Origins are omitted if they have gaps, or if a peer
+        may be about to offer earlier messages, which would then arrive too late.
         """
         streams = self._driver.core.broadcasts.streams
+        now = self._driver.loop.time()
         if from_store:
             # The store may hold a new epoch's bundle before the old epoch's last bundle.
             return [(origin, epoch, None) for origin, epoch in streams.oldest_epochs()]
         return [
             (origin, epoch, next_seq)
             for origin, epoch, next_seq in streams.frontiers()
+            if origin == self._driver.core.key or not self.expects_earlier(origin, 0, epoch, now)
             # A member with a lower epoch has abandoned this one, which came from a wrong clock.
             if (member := self._driver.members.get(origin)) is None or member.epoch >= epoch
         ]
@@ -66,6 +69,10 @@ class Streams:
     def has_baseline(self) -> bool:
         """Whether the node knows which messages predate its join."""
         return self._driver.core.broadcasts.baseline.is_set
+
+    def predates_join(self, stream: StreamKey, first: int, last: int) -> bool:
+        """See `JoinBaseline.predates_join`."""
+        return self._driver.core.broadcasts.baseline.predates_join(stream, first, last)
 
     def is_missing(self, stream: StreamKey, seq: int, now: float) -> bool:
         """Return whether this message has not been seen, or an earlier one is still expected."""

@@ -25,13 +25,14 @@ def key(name: str) -> MemberKey:
     return member_key(node(name))
 
 
-def bundle(first, *, origin="o", epoch=1, count=1, payload=b"x", chunk=(0, 1, 0)):
+def bundle(first, *, origin="o", epoch=1, count=1, payload=b"x", chunk=(0, 1, 0), **options):
     return build_bundle(
         origin=key(origin),
         epoch=epoch,
         first=first,
         messages=[("", payload)] * count,
         chunk=chunk,
+        **{"signed_at": 1, **options},  # when a core with the default epoch starts
     )
 
 

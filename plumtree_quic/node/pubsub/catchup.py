@@ -24,7 +24,7 @@ from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.keys import KeyRef
 from plumtree_quic.messages.signed import Range
-from plumtree_quic.node.pubsub.chunks import ChunkBuffer, DropReason, MayComplete
+from plumtree_quic.node.pubsub.chunks import ChunkBuffer, DropReason, MayComplete, PredatesJoin
 from plumtree_quic.node.pubsub.encryption import Decrypter
 from plumtree_quic.node.pubsub.keyless import KeylessOffsets
 from plumtree_quic.node.pubsub.subscription import AnySubscription, OrderedSubscription
@@ -515,13 +515,14 @@ class CatchUp:
         seen_through: Callable[[MemberKey, int, int], int],
         may_complete: MayComplete,
         now: float,
+        predates_join: PredatesJoin = lambda *_: False,
     ) -> None:
         """Drop large messages that can no longer complete. Call this periodically."""
         subscription = self._subscription_ref()
         if subscription is None:
             return
         if self.is_live:
-            self.chunks.drop_unavailable(seen_through)
+            self.chunks.drop_unavailable(seen_through, predates_join)
         self.chunks.expire(now, may_complete)
         self._report_dropped()
 

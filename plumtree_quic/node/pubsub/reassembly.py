@@ -176,11 +176,13 @@ class Reassembler:
                 return seq - 1
             return self._streams.seen_through(origin, epoch, seq)
 
-        self.chunks.drop_unavailable(seen_through)
+        self.chunks.drop_unavailable(seen_through, self._streams.predates_join)
         self.chunks.expire(now, self._streams.expects_more)
         self._report_dropped()
         for catch_up in self._subscriptions.catch_ups:
-            catch_up.expire_chunks(seen_through, self._streams.expects_more, now)
+            catch_up.expire_chunks(
+                seen_through, self._streams.expects_more, now, self._streams.predates_join
+            )
 
     def fetch_chunks(
         self, stored: StoredBundle, on_chunk: Callable[[StoredBundle], None], start: int

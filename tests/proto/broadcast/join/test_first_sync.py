@@ -284,3 +284,29 @@ def test_sync_interval_sets_how_often_a_random_link_is_synced(interval):
 def test_disabled_sync_schedules_no_timer():
     me = up()
     assert me.next_deadline() == inf
+
+
+def joined_with_baseline():
+    """Return a node whose first neighbor, P[0], has put messages 1 to 90 in its baseline."""
+    me = core(config=LAN)
+    for peer in P[:2]:
+        me.link_up(peer, 0.0)
+    me.receive(P[0], digest(("o", 1, ((1, 90),))), 0.0)
+    return me
+
+
+def test_old_messages_stay_in_the_baseline_if_another_peer_forwards_them():
+    me = joined_with_baseline()
+    assert delivered(me.receive(P[1], gossip(70, signed_at=0), 1.0)) == []
+    me.receive(P[1], ihave(71), 1.0)
+    assert delivered(me.receive(P[1], Repair(1, bundle(71, signed_at=0)), 1.0)) == []
+    assert me.streams.by_key[ORIGIN, 1].baseline.ranges() == [(1, 90)]
+    assert me.missing_range_count() == 0
+
+
+def test_what_the_first_neighbor_forwards_is_new_whatever_its_signing_time():
+    me = joined_with_baseline()
+    assert delivered(me.receive(P[0], gossip(90, signed_at=0), 0.0)) == [90]
+    for peer in (P[1], P[0]):
+        me.receive(peer, ihave(89), 0.0)
+    assert delivered(me.receive(P[1], Repair(1, bundle(89, signed_at=0)), 0.0)) == [89]
