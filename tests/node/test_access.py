@@ -206,7 +206,7 @@ async def test_reader_that_was_added_later_is_healthy_without_the_older_keys(pai
         await publish(a, 1, 1)
         messages = b.subscribe(since=0)
         await asyncio.sleep(90)
-        assert (messages.pending, b.stats()["sealed_unreadable"]) == (1, 1)
+        assert (messages.pending, b.stats()["sealed_unreadable"]) == (1, 0)
         assert b.health().reasons == ()
 
 
@@ -232,6 +232,7 @@ async def test_new_reader_behind_a_hub_is_healthy_without_the_keys_of_history(tm
 async def test_lost_key_is_reported_until_a_later_one_for_its_topic_arrives(tmp_path):
     (tmp_path / "all").write_text(GOOD)
     async with cluster(0, policy=tmp_path / "all") as net, net.node("b", store=MemoryStore()) as b:
+        b.subscriber("pay.eu", ignore, since=0)
         restore = drop_keys(b)
         async with net.node("a") as a:
             await net.converged()
@@ -283,7 +284,7 @@ async def test_reader_that_was_added_while_it_was_cut_off_is_healthy(tmp_path, r
             await reload("a", GOOD)
             await publish(a, 1, 1)
         await asyncio.sleep(90)
-        assert (b.stats()["messages_delivered"], b.stats()["sealed_unreadable"]) == (1, 1)
+        assert (b.stats()["messages_delivered"], b.stats()["sealed_unreadable"]) == (1, 0)
         assert b.health().reasons == ()
 
 

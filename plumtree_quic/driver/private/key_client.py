@@ -21,15 +21,17 @@ from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.keys import KeyRef, KeyReply, KeyRequest
 from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.proto.effects import Deliver, Send
-from plumtree_quic.proto.keys.fetcher import KeyFetcher
+from plumtree_quic.proto.keys.fetcher import MIN_REPLAY_RETENTION_S, KeyFetcher
+from plumtree_quic.security.private.fair_map import FairMap
 from plumtree_quic.security.private.keyring import Keyring, TopicKey
 from plumtree_quic.store.contract import StoredBundle
 
 # A new key normally arrives within this time, even through relays. Until then, its publisher is
 # subject to backpressure, or a fast one would overflow the subscriptions when the key arrives.
 KEY_GRACE_S = 1.0
-# A keeper repeats its offer of a group's message every 30 s. The key must stay wanted in between.
-MIN_REPLAY_RETENTION_S = 60.0
+# Memory for the IDs of the keys that were never meant for this node, and what each takes.
+MAX_FOREIGN_KEYS_BYTES = 4 << 20
+FOREIGN_KEY_BYTES = 256
 
 
 @attrs.frozen
@@ -70,6 +72,7 @@ class KeyClient:
     Attributes:
         on_settled: called when a key arrives or fails to, with whether it is now held, and whether
             it is still wanted.
+        is_needed: returns whether a subscription would go back to stored messages with this key.
     """
 
     _driver: DriverContext
@@ -83,9 +86,14 @@ class KeyClient:
     _retention_s: float
     _wall_ms: Callable[[], int]
     on_settled: Callable[[KeyRef, bool, bool], None] = lambda *_: None
+    is_needed: Callable[[KeyRef], bool] = lambda _: False
     deadline: float = inf
     waiting: WaitingBundles = attrs.field(factory=WaitingBundles)
     _fetcher: KeyFetcher = attrs.field(init=False)
+    # See `is_foreign`. The value is whether the key's origin has refused it.
+    _foreign_keys: FairMap[KeyRef, bool] = attrs.field(
+        factory=lambda: FairMap(MAX_FOREIGN_KEYS_BYTES)
+    )
 
     def __attrs_post_init__(self) -> None:
         members = _Members(self._driver, self._admission)
@@ -109,6 +117,8 @@ class KeyClient:
         bundle = delivery.bundle
         self._keyring.add_topics(bundle)
         self._retain_keys(bundle)
+        if self._retention_s:
+            self._note_foreign_keys(bundle, origin)
         missing = {
             ref
             for ref, topic in self._missing_keys(bundle)
@@ -119,6 +129,30 @@ class KeyClient:
             waiting = WaitingBundle(bundle, origin, missing, now + self._timeout_s)
             self._release(self.waiting.add(waiting))
         self._persistence.store_received(delivery, origin)
+
+    def is_foreign(self, ref: KeyRef) -> bool:
+        """Whether a key's messages were never meant for this node.
+
+        A new `read` rule is not retroactive. So that is the case if the messages arrived while this
+        node could not read their topic, or if their origin has the same policy and still refuses.
+        """
+        return self._foreign_keys.get(ref) is not None
+
+    def _note_foreign_keys(self, bundle: Bundle, origin: NodeId) -> None:
+        local_id = self._driver.core.local_id
+        for topic, key_id in zip(bundle.topics, bundle.topic_key_ids, strict=True):
+            ref = (bundle.origin, key_id)
+            if not key_id or self._foreign_keys.get(ref):
+                continue
+            if self._admission.policy.may_read(local_id, topic):
+                self._foreign_keys.discard(ref)
+            else:
+                self._mark_foreign(ref, origin, is_refused=False)
+
+    def _mark_foreign(self, ref: KeyRef, origin: NodeId, *, is_refused: bool) -> None:
+        self._foreign_keys.discard(ref)
+        self._foreign_keys.add(ref, is_refused, origin.identity, FOREIGN_KEY_BYTES)
+        self._fetcher.on_foreign(ref)
 
     def defer(self, stored: StoredBundle) -> set[str]:
         """Return the topics that a new bundle waits for. If it has any, it is delivered again."""
@@ -192,6 +226,8 @@ class KeyClient:
         must_wait = self._fetcher.want(
             ref, origin, topic, now, is_replay=is_replay, is_history=is_history, retain_s=retain_s
         )
+        if self.is_foreign(ref):
+            self._fetcher.on_foreign(ref)
         self._wake()
         return must_wait
 
@@ -241,12 +277,16 @@ class KeyClient:
             self._release(self.waiting.resolve(ref))
             self._server.on_fetched(key)
         elif peer == origin:
+            core = self._driver.core
+            record = core.record_of(origin)
+            if record is not None and record.policy_digest == core.record.policy_digest != b"":
+                self._mark_foreign(ref, origin, is_refused=True)
             self._fetcher.on_refused(ref, now)
             self._release(self.waiting.resolve(ref))
 
     def failing(self, now: float) -> Iterable[tuple[NodeId, str]]:
         """Return the origins and topics whose keys this node keeps failing to get."""
-        return self._fetcher.failing(now)
+        return self._fetcher.failing(now, self.is_needed)
 
     def link_up(self, peer: NodeId, now: float) -> None:
         """Ask a new peer for the missing keys that it may hold."""

@@ -410,10 +410,14 @@ class CatchUp:
 
     def _unreadable(self, stored: StoredBundle, due: Intervals | None) -> list[Range]:
         """Return the sequence numbers of the wanted messages that lack a key, and count losses."""
-        seqs = self._decrypter.unreadable(stored.bundle, self.subscription.matches)
-        offsets = self._outstanding(stored, seqs, due)
-        lost = [each for span in offsets for each in self.keyless.awaited.missing(*span)]
+        unreadable = partial(self._decrypter.unreadable, stored.bundle, self.subscription.matches)
+        owed = self._outstanding(stored, unreadable(), due)
+        lost = [each for span in owed for each in self.keyless.awaited.missing(*span)]
         self._count_lost(stored, sum(last - first + 1 for first, last in lost))
+        # A key that seems foreign may still arrive, if its origin had the new policy first.
+        keyless = self._outstanding(stored, unreadable(include_foreign=True), due)
+        awaited = [each for span in keyless for each in self.keyless.awaited.within(*span)]
+        offsets = Intervals.of(lost + awaited).ranges()
         shift = stored.at - stored.bundle.first
         return [(first - shift, last - shift) for first, last in offsets]
 
@@ -467,11 +471,12 @@ class CatchUp:
         if complete is None:
             self._source.schedule_release()
             return
-        is_lost = self._decrypter.lacks_key(complete.chunks)
-        is_awaited = is_lost and self._pass_over_chunks(complete.chunks)
+        lacks_key = self._decrypter.lacks_key(complete.chunks)
+        is_awaited = lacks_key and self._pass_over_chunks(complete.chunks)
+        is_lost = is_awaited or (lacks_key and not self._decrypter.is_foreign(complete.chunks))
         if not self._is_due(stored, bundle.topics if is_awaited else (), is_retry=is_retry):
             return
-        messages = [] if is_lost else self._source.assemble(complete.chunks)
+        messages = [] if lacks_key else self._source.assemble(complete.chunks)
         if bad_chunk := next(filter(self._signer_validator.is_rejected, complete.chunks), None):
             if self._signer_validator.report_withheld(bad_chunk, len(messages)):
                 self._acknowledge_chunks(complete.chunks)

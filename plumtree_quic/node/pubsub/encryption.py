@@ -4,6 +4,7 @@ At a given node, each private topic of a sealed bundle is one of:
 
 - hidden: the node's policy does not allow it to read the topic. Its messages are skipped.
 - readable: the node holds the key.
+- foreign: the key was never meant for this node (`KeyClient.is_foreign`). Its messages are skipped.
 - unreadable: the key did not arrive, or the node's policy does not list the topic as private, so
   the node never asked for it. Its messages are reported as lost.
 """
@@ -116,9 +117,20 @@ class Decrypter:
         self._rejected_count += len(messages) - len(valid)
         return valid
 
-    def unreadable(self, bundle: Bundle, matches: Matches) -> list[Range]:
+    def _is_foreign(self, bundle: Bundle, index: int) -> bool:
+        return self._key_client.is_foreign((bundle.origin, bundle.topic_key_ids[index]))
+
+    def unreadable(
+        self, bundle: Bundle, matches: Matches, *, include_foreign: bool = False
+    ) -> list[Range]:
         """Return the sequence numbers of a bundle's unreadable messages on the given topics."""
-        indexes = [i for i, topic, key in self._visible(bundle) if key is None and matches(topic)]
+        indexes = [
+            index
+            for index, topic, key in self._visible(bundle)
+            if key is None
+            and matches(topic)
+            and (include_foreign or not self._is_foreign(bundle, index))
+        ]
         if not indexes:
             return []
         seqs = sorted(seq for index in indexes for seq in wire.seqs_on_topic(bundle, index))
@@ -134,8 +146,9 @@ class Decrypter:
             if bundle.topic_key_ids[index] and topic not in readable:
                 count = layout.count(index) if layout else bundle.count
                 withheld += count
+                is_skipped = self.is_hidden(topic) or self._is_foreign(bundle, index)
                 # History is counted when it is read, and a large message when it is complete.
-                if not (stored.history or bundle.is_chunk or self.is_hidden(topic)):
+                if not (stored.history or bundle.is_chunk or is_skipped):
                     self.count_lost(count)
         return withheld
 
@@ -146,6 +159,10 @@ class Decrypter:
     def lacks_key(self, chunks: Sequence[StoredBundle]) -> bool:
         """Whether a large message is unreadable. A rotation gives its chunks different keys."""
         return any(chunk.bundle.topic_key_ids and not self.keys(chunk.bundle) for chunk in chunks)
+
+    def is_foreign(self, chunks: Sequence[StoredBundle]) -> bool:
+        """Whether a large message lacks a key that was never meant for this node."""
+        return any(self.lacks_key([each]) and self._is_foreign(each.bundle, 0) for each in chunks)
 
     def count_lost(self, count: int) -> None:
         """Count unreadable messages. The periodic loss report then calls `on_loss` and `on_gap`."""

@@ -22,6 +22,10 @@ class KeylessOffsets:
     awaited: Intervals = attrs.field(factory=Intervals)
     due: Intervals = attrs.field(factory=Intervals)
 
+    def needs(self, ref: KeyRef) -> bool:
+        """Whether any message would be read again if this key arrived."""
+        return ref in self._by_key
+
     def add(self, ref: KeyRef, offsets: Iterable[Range], *, is_awaited: bool) -> None:
         """Record messages that need a key."""
         for first, last in offsets:

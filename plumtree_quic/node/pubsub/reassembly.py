@@ -132,10 +132,11 @@ class Reassembler:
         stored = completed.chunks[0]
         bundle = stored.bundle
         is_own = stored.origin == self._local_id
-        is_lost = self._decrypter.lacks_key(completed.chunks)
+        lacks_key = self._decrypter.lacks_key(completed.chunks)
+        is_lost = lacks_key and not self._decrypter.is_foreign(completed.chunks)
         resume = partial(self._resume, stored)
         is_waiting = (
-            is_lost
+            lacks_key
             and may_wait
             and any(self._defer(chunk, resume) for chunk in reversed(completed.chunks))
         )
@@ -147,7 +148,7 @@ class Reassembler:
             or each.is_due(bundle, awaited_topics, is_retry=is_retry)
         ]
         self._decrypter.count_lost(is_lost and not is_waiting)
-        messages = [] if is_lost else self.assemble(completed.chunks)
+        messages = [] if lacks_key else self.assemble(completed.chunks)
         now = time.monotonic()
         for subscription in subscriptions:
             is_gap = is_lost and subscription.matches(bundle.topics[0])

@@ -10,7 +10,7 @@ resumes briefly when a possible holder returns, when the policy changes, and at 
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import chain, islice
 from math import inf
 from operator import attrgetter
@@ -41,6 +41,8 @@ RESUMED_FETCH_S = 10.0
 MAX_DORMANT_FETCHES = 4_096
 # A key that has been wanted for this long is reported by `failing`.
 FAILING_AFTER_S = 10.0
+# A keeper repeats its offer of a group's message every 30 s. The key must stay wanted in between.
+MIN_REPLAY_RETENTION_S = 60.0
 
 
 class Members(Protocol):
@@ -70,6 +72,7 @@ class _Fetch:
         expires_at: when the fetch becomes dormant, or became so.
         overdue_at: until when a replay waits for the key.
         retained_until: when the last message that needs the key expires.
+        needed_until: until when the last bundle that needed the key waits for it.
         retry_at: when the next attempt is due, or a dormant fetch resumes.
         is_old: only history or a replay needs the key.
         is_ignored_by_health: see `KeyFetcher.failing`.
@@ -83,6 +86,7 @@ class _Fetch:
     expires_at: float = -inf
     overdue_at: float = -inf
     retained_until: float = -inf
+    needed_until: float = -inf
     retry_at: float = 0.0
     attempts: int = 0
     is_refused: bool = False
@@ -131,6 +135,7 @@ class KeyFetcher:
         """
         fetch = self._find(ref) or _Fetch(ref, origin, topic, now, is_ignored_by_health=is_history)
         fetch.retained_until = max(fetch.retained_until, now + retain_s)
+        fetch.needed_until = now + max(self._timeout_s, MIN_REPLAY_RETENTION_S if is_replay else 0)
         if not (is_replay or is_history):
             fetch.is_old = False
             fetch.is_ignored_by_health = False
@@ -157,12 +162,17 @@ class KeyFetcher:
         queue = self._queues.get(origin.identity, {})
         return min((fetch.wanted_since for fetch in queue.values()), default=-inf)
 
-    def failing(self, now: float) -> set[tuple[NodeId, str]]:
+    def failing(
+        self, now: float, is_needed: Callable[[KeyRef], bool] = lambda _: False
+    ) -> set[tuple[NodeId, str]]:
         """Return the origin and topic of each key that has been missing for FAILING_AFTER_S.
 
         A new rule adds no readers to an earlier key, so some keys never arrive although nothing is
         wrong. A key is left out if:
 
+        - no bundle waits for it, no subscription would go back to one (see `is_needed`), and no
+          live origin is refusing it,
+        - it was never meant for this node,
         - only messages from before this node's join need it,
         - only a replay needs it, and its origin has refused it,
         - a later key for its topic has arrived, or
@@ -172,8 +182,12 @@ class KeyFetcher:
             (fetch.origin, fetch.topic)
             for fetch in self._all()
             if fetch.wanted_since + FAILING_AFTER_S <= now < fetch.retained_until
+            and (now < fetch.needed_until or self._is_withheld(fetch) or is_needed(fetch.ref))
             and not (fetch.is_ignored_by_health or self._has_new_policy(fetch))
         }
+
+    def _is_withheld(self, fetch: _Fetch) -> bool:
+        return fetch.is_refused and self._members.is_live(fetch.origin)
 
     def _has_new_policy(self, fetch: _Fetch) -> bool:
         digest = fetch.origin_digest and self._members.policy_digest(fetch.origin)
@@ -195,6 +209,11 @@ class KeyFetcher:
     def on_refused(self, ref: KeyRef, now: float) -> None:
         """Suspend a fetch that the origin has refused. Other members' refusals are not final."""
         self._suspend(ref, now, is_refused=True)
+
+    def on_foreign(self, ref: KeyRef) -> None:
+        """Note that a key was never meant for this node, so that its absence is no fault."""
+        if (fetch := self._find(ref)) is not None:
+            fetch.is_ignored_by_health = True
 
     def abandon_all(self, now: float) -> None:
         """Suspend every fetch as if it had timed out. No later bundle waits for these keys."""
