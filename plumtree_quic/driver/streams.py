@@ -107,6 +107,10 @@ class Streams:
         driver.perform(driver.core.broadcasts.baseline.request_history(now), now)
         driver.schedule_turn()
 
+    def stop_receiving(self) -> None:
+        """Ignore all further bundles, so that the node's next process fetches them as new."""
+        self._driver.core.accepts_bundles = False
+
     def count_open_gaps(self, now: float) -> None:
         """Count the messages that are still missing as lost, because the node is closing."""
         self._driver.core.broadcasts.count_open_gaps(now)

@@ -537,3 +537,19 @@ def test_records_and_updates_are_parsed_once_and_cached():
     for _ in range(2):
         with pytest.raises(WireError):
             wire.parse_record(RECORD.raw[:-1])
+
+
+@pytest.mark.parametrize(
+    ("chunk", "is_abandoned"), [((1, 4, 40), True), ((3, 4, 40), False), ((0, 1, 0), False)]
+)
+def test_only_a_chunk_with_successors_can_be_abandoned(chunk, is_abandoned):
+    built = wire.build_bundle(
+        origin=bytes(16),
+        epoch=1,
+        first=5,
+        messages=[("", bytes(10))],
+        chunk=chunk,
+        is_abandoned=True,
+    )
+    assert wire.parse_bundle(built.raw) == built
+    assert built.extras.is_abandoned == is_abandoned

@@ -21,7 +21,7 @@ from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.keys import KeyRef, KeyReply, KeyRequest
 from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.proto.effects import Deliver, Send
-from plumtree_quic.proto.keys.fetcher import MIN_REPLAY_RETENTION_S, KeyFetcher
+from plumtree_quic.proto.keys.fetcher import FAILING_AFTER_S, MIN_REPLAY_RETENTION_S, KeyFetcher
 from plumtree_quic.security.private.fair_map import FairMap
 from plumtree_quic.security.private.keyring import Keyring, TopicKey
 from plumtree_quic.store.contract import StoredBundle
@@ -306,6 +306,16 @@ class KeyClient:
         """End every wait now, so that a node that shuts down reports the messages it misses."""
         self._fetcher.abandon_all(self._driver.loop.time())
         self._release(self.waiting.expire(inf))
+
+    def stop_waiting_if_failing(self) -> None:
+        """Like `stop_waiting`, but only for the keys that have been missing for a long time."""
+        for ref in self._fetcher.abandon_all(self._driver.loop.time(), FAILING_AFTER_S):
+            self._release(self.waiting.resolve(ref))
+
+    def discard_waiting(self) -> None:
+        """End every wait without a report, because the node's next process gets the messages."""
+        self.on_settled = lambda *_: None
+        self.waiting.expire(inf)
 
     def _release(self, bundles: Iterable[WaitingBundle]) -> None:
         self.deadline = min(self._fetcher.deadline, self.waiting.deadline)

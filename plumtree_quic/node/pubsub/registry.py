@@ -187,6 +187,10 @@ class SubscriptionRegistry:
             ):
                 subscription.signal_gap()
 
+    def count_gaps(self, count: int) -> None:
+        """Count gaps of subscriptions that have already closed."""
+        self._gaps += count
+
     def ordered(self) -> list[OrderedSubscription]:
         """Return the subscriptions with order="fifo"."""
         subscriptions = [entry.subscription_ref() for entry in list(self._ordered)]

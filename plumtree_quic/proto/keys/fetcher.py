@@ -215,11 +215,16 @@ class KeyFetcher:
         if (fetch := self._find(ref)) is not None:
             fetch.is_ignored_by_health = True
 
-    def abandon_all(self, now: float) -> None:
-        """Suspend every fetch as if it had timed out. No later bundle waits for these keys."""
-        for ref, fetch in list(self._fetches.items()):
-            fetch.is_abandoned = True
+    def abandon_all(self, now: float, min_age_s: float = 0.0) -> list[KeyRef]:
+        """Suspend the fetches of at least this age, as if they had timed out. Return their keys.
+
+        No later bundle waits for these keys.
+        """
+        refs = [ref for ref, each in self._fetches.items() if each.wanted_since + min_age_s <= now]
+        for ref in refs:
+            self._fetches[ref].is_abandoned = True
             self._suspend(ref, now, is_refused=False)
+        return refs
 
     def retry(self, now: float, member: NodeId | None = None) -> None:
         """Ask again for the keys that a returning member may hold, or for all keys."""

@@ -1,16 +1,19 @@
 """Joins, leaves and restarts lose nothing and report nothing. These tests run in virtual time."""
 
 import asyncio
+from functools import partial
 
 import pytest
 
-from plumtree_quic import Delegate, Gap, MemoryStore, PlumtreeConfig
+from plumtree_quic import Delegate, Gap, MemoryStore, NodeClosed, NodeId, PlumtreeConfig
+from plumtree_quic.security.policy import Policy
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
-from tests.rigs.private import virtual
+from tests.rigs.private import drop_keys, policy_text, virtual
 
 LARGE = bytes(range(256)) * (8 << 10)
 CONFIG = PlumtreeConfig.lan(max_message_size=len(LARGE))
+POLICY = Policy.from_toml(policy_text("rs"), "policy", NodeId("spiffe://test/node/h"))
 # Long enough for every timeout to expire, and for its loss to be reported.
 SETTLE_S = 2.5 * CONFIG.message_cache_ttl
 
@@ -99,3 +102,108 @@ async def test_node_that_joins_during_a_large_message_receives_it(has_store):
         await net[1].broadcast(b"later", "news")
         await asyncio.sleep(SETTLE_S)
         assert (reader.received, reader.alarms) == (["large", b"later"], [])
+
+
+@stores
+@readers
+@pytest.mark.parametrize("downtime_s", [0.1, 10])
+@virtual
+async def test_restart_during_a_large_message_keeps_the_order(has_store, is_iterator, downtime_s):
+    async with cluster(2, config=CONFIG) as net:
+        net.delay(0.05, net[1])
+        reader = await Reader(net, has_store=has_store, is_iterator=is_iterator).start(settle_s=3)
+        sending = await publish_large_then_small(net[1])
+        await reader.leave()
+        await asyncio.sleep(downtime_s)
+        await reader.start()
+        await sending
+        await asyncio.sleep(SETTLE_S)
+        assert (reader.received, reader.alarms) == (["large", b"small"], [])
+
+
+@pytest.mark.parametrize("has_restarted", [False, True])
+@virtual
+async def test_expired_start_of_a_large_message_is_a_loss_only_after_a_restart(has_restarted):
+    config = PlumtreeConfig.lan(max_message_size=len(LARGE), message_cache_ttl=15)
+    async with cluster(2, config=config) as net:
+        net.delay(0.05, net[1])
+        reader = Reader(net)
+        if has_restarted:
+            await reader.start(settle_s=3)
+        sending = await publish_large_then_small(net[1])
+        publisher = inside.publisher(net[1])
+        publisher._may_send_chunk = lambda _: False
+        await asyncio.sleep(14)
+        if has_restarted:
+            await reader.leave()
+        await asyncio.sleep(3)
+        await reader.start(settle_s=2)
+        del publisher._may_send_chunk
+        await sending
+        await net[1].broadcast(b"later", "news")
+        await asyncio.sleep(SETTLE_S)
+        assert reader.received[-1] == b"later"
+        assert "chunks_dropped_past" in reader.alarms if has_restarted else not reader.alarms
+
+
+@stores
+@pytest.mark.parametrize("topic", ["news", "pay.eu"])
+@virtual
+async def test_large_message_that_its_publisher_abandons_is_no_loss(has_store, topic):
+    config = PlumtreeConfig.lan(max_message_size=len(LARGE), shutdown_timeout=2)
+    async with cluster(1, config=config, policy=POLICY) as net:
+        present = await Reader(net, "r", has_store=has_store).start()
+        absent = await Reader(net, "s", has_store=has_store).start()
+        publisher = await Reader(net, "p", has_store=has_store).start(settle_s=3)
+        await absent.leave()
+        net.delay(0.05, "p")
+        inside.publisher(publisher.node)._may_send_chunk = partial(next_of, iter(range(5)))
+        sending = await publish_large_then_small(publisher.node, topic)
+        await publisher.leave()
+        with pytest.raises(NodeClosed):
+            await sending
+        await asyncio.sleep(1)
+        assert present.received == [b"small"]
+        await publisher.start(settle_s=3)
+        await publisher.node.broadcast(b"later", topic)
+        await absent.start(settle_s=SETTLE_S)
+        for reader in (present, absent):
+            assert (reader.received, reader.alarms) == ([b"small", b"later"], [])
+
+
+def next_of(allowance, _now):
+    return next(allowance, None) is not None
+
+
+@stores
+@readers
+@pytest.mark.parametrize("payload", [b"4.20", LARGE], ids=["small", "large"])
+@virtual
+async def test_restart_while_a_key_is_on_its_way_loses_nothing(has_store, is_iterator, payload):
+    async with cluster(1, config=CONFIG, policy=POLICY) as net:
+        reader = await Reader(net, has_store=has_store, is_iterator=is_iterator).start(settle_s=3)
+        allow_keys = drop_keys(reader.node)
+        await net[0].broadcast(payload, "pay.eu")
+        await net[0].broadcast(b"public", "news")
+        await asyncio.sleep(2)
+        asyncio.get_running_loop().call_later(1, allow_keys)
+        await reader.leave()
+        await reader.start(settle_s=SETTLE_S)
+        expected = ["large" if payload is LARGE else payload, b"public"]
+        assert (reader.received, reader.alarms) == (expected, [])
+
+
+@readers
+@pytest.mark.parametrize("cause", ["key is overdue", "partition", "no leave"])
+@virtual
+async def test_messages_that_no_next_process_may_get_are_reported(is_iterator, cause):
+    async with cluster(1, config=CONFIG, policy=POLICY) as net:
+        reader = await Reader(net, is_iterator=is_iterator).start(settle_s=3)
+        drop_keys(reader.node)
+        await net[0].broadcast(b"4.20", "pay.eu")
+        await net[0].broadcast(b"public", "news")
+        await asyncio.sleep(15 if cause == "key is overdue" else 2)
+        if cause == "partition":
+            net.partition(reader.node)
+        await (reader.node.shutdown() if cause == "no leave" else reader.leave())
+        assert {"sealed_unreadable", "order_gaps"} <= set(reader.alarms)

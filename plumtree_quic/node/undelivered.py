@@ -1,0 +1,123 @@
+"""Leaves the messages that a stopping node cannot deliver yet to its next process.
+
+They are incomplete, wait for a key, or are held back by a FIFO subscription. With a store, the
+bookmark rewinds the subscribers to them. Without one, the LEFT update asks peers to resend them.
+Messages that have waited so long that they may be lost anyway are reported instead.
+"""
+
+import time
+from math import inf
+
+import attrs
+
+from plumtree_quic.ids import MemberKey
+from plumtree_quic.node.pubsub.delivery import Delivery
+from plumtree_quic.node.pubsub.subscription import (
+    AnySubscription,
+    OrderedSubscription,
+    Subscription,
+)
+
+# Reordering and a publisher's restart can hold a message back for this long with nothing missing.
+HOLD_GRACE_S = 5.0
+
+
+def _is_feed(subscription: AnySubscription) -> bool:
+    """Whether a subscription feeds a queue group, whose replicas hand over to each other."""
+    # `Feed` is the only subclass. Importing it would load the groups into every node.
+    return type(subscription) not in (Subscription, OrderedSubscription)
+
+
+@attrs.define(eq=False, repr=False)
+class Undelivered:
+    """The undelivered messages of a node that is leaving."""
+
+    _delivery: Delivery
+    _has_store: bool
+    # When the oldest message that `suspend` has discarded arrived.
+    _since: float = inf
+    _suspended_count: int = 0
+
+    def suspend(self, subscription: AnySubscription) -> int:
+        """Discard what a subscription holds back. Return the offset at which it should resume."""
+        delivery = self._delivery
+        offsets = [delivery.next_offset_of(subscription), *delivery.keyless_offsets(subscription)]
+        if isinstance(subscription, OrderedSubscription) and self._can_resume(subscription):
+            for held in subscription.discard_held():
+                self._since = min(self._since, held.arrived_at)
+                offsets.append(held.offset)
+            self._suspended_count += 1
+        return min(filter(None, offsets))
+
+    def _can_resume(self, subscription: OrderedSubscription) -> bool:
+        """Whether a subscription holds back messages, but only for others that are on their way."""
+        held = subscription.held_ranges()
+        if _is_feed(subscription) or not held:
+            return False
+        now = time.monotonic()
+        arrivals: dict[MemberKey, float] = {}
+        for each in held:
+            arrivals[each.origin] = min(each.arrived_at, arrivals.get(each.origin, inf))
+        if self._delivery.local_key in arrivals and not self._has_store:
+            return False  # a node does not deliver the messages of its earlier processes
+        return all(
+            now - arrived_at < HOLD_GRACE_S
+            or self._delivery.is_repairing(subscription, origin, arrived_at)
+            for origin, arrived_at in arrivals.items()
+        )
+
+    def oldest_arrival(self) -> float:
+        """Return since when a message has been undelivered for any subscription, or inf."""
+        delivery = self._delivery
+        if not (list(delivery.subscriptions) or delivery.has_on_deliver):
+            return self._since
+        ordered = filter(self._can_resume, delivery.subscriptions.ordered())
+        held = [each.arrived_at for subscription in ordered for each in subscription.held_ranges()]
+        keyless_since = delivery.key_client.oldest_wait_started_at()
+        return min(self._since, delivery.unread_since(), keyless_since, *held)
+
+    def is_group_waiting(self) -> bool:
+        """Whether a group waits for a key. Its replica may have no next process."""
+        ordered = self._delivery.subscriptions.ordered()
+        return any(_is_feed(each) and self._delivery.keyless_offsets(each) for each in ordered)
+
+    def _without_bookmark(self) -> list[AnySubscription]:
+        """Return the open subscriptions that never get a stored message in the next process."""
+        registry = self._delivery.subscriptions
+        return [
+            each
+            for each in registry
+            if self._has_store
+            and not _is_feed(each)
+            and not ((catch_up := registry.catch_up_for(each)) and catch_up.name)
+        ]
+
+    @property
+    def has_reader_without_bookmark(self) -> bool:
+        """Whether a message that is stored now, but not delivered, would be lost to a reader."""
+        return bool(self._without_bookmark()) or (self._has_store and self._delivery.has_on_deliver)
+
+    def is_reader_waiting(self) -> bool:
+        """Whether such a reader waits for a key or a message that is likely to arrive."""
+        return self._lacks_key() or any(
+            isinstance(each, OrderedSubscription) and self._can_resume(each)
+            for each in self._without_bookmark()
+        )
+
+    def _lacks_key(self) -> bool:
+        delivery = self._delivery
+        if self._has_store and delivery.has_on_deliver and delivery.key_client.waiting:
+            return True
+        return any(map(delivery.keyless_offsets, self._without_bookmark()))
+
+    def finish(self, *, is_announced: bool) -> None:
+        """Discard what the next process will get. `is_announced` is whether peers saw the leave."""
+        delivery = self._delivery
+        if not self._has_store:
+            if not is_announced:
+                delivery.subscriptions.count_gaps(self._suspended_count)
+                return
+            for subscription in delivery.subscriptions.ordered():
+                self.suspend(subscription)
+        if not self._lacks_key():
+            delivery.key_client.discard_waiting()
