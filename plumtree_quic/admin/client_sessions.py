@@ -26,6 +26,7 @@ from plumtree_quic import wire
 from plumtree_quic.admin import client_maps
 from plumtree_quic.admin.client_feed import Forwarder, parse_window
 from plumtree_quic.admin.client_quota import MemoryBudget, ReplyBacklog, upload_timeout
+from plumtree_quic.admin.client_reports import ClientReports
 from plumtree_quic.admin.permissions import AccessControl, Permissions, TooManyConnections
 from plumtree_quic.admin.unix_server import start_unix_server
 from plumtree_quic.api.dead_letters import SOURCE_TOPIC_HEADER
@@ -82,7 +83,7 @@ MAX_RECEIPTS = 1_024
 DISCONNECT_CHECK_INTERVAL_S = 1.0
 
 # These ops refer to earlier calls on this connection, so they cannot be deferred or retried.
-_CONNECTION_BOUND_OPS = ("ack", "covered", "accepted_by")
+_CONNECTION_BOUND_OPS = ("ack", "covered", "accepted_by", "report")
 
 _T = TypeVar("_T")
 _OpHandler = Callable[[int, dict[str, Any], bytes], Awaitable[ClientFrame]]
@@ -233,12 +234,14 @@ class _ClientSession:
         # (topic, first seq, last seq) of the client's recent broadcasts. Some may still be
         # undelivered when the client subscribes, and the new subscription must not echo them.
         self._recent_broadcasts: deque[tuple[str, int, int]] = deque(maxlen=MAX_RECEIPTS)
+        self._reports = ClientReports(node)
         self._op_handlers: dict[str, _OpHandler] = {
             "publish": self._publish,
             "covered": self._covered,
             "accepted_by": self._accepted_by,
             "subscribe": self._subscribe,
             "ack": self._ack,
+            "report": self._reports.receive,
             "request": self._request,
             "request_any": self._request_any,
             # An alias of "request_any". Older nodes do not report which member replied, so a client
@@ -299,6 +302,7 @@ class _ClientSession:
             # A call may have started forwarding a subscription before it was canceled.
             for task in self._forward_tasks.values():
                 task.cancel()
+            self._reports.close()
             self._writer.close()
 
     async def _cancel_on_disconnect(self, task: asyncio.Task[None]) -> None:

@@ -37,6 +37,7 @@ _REQUIRED_PERMISSION = {
     "replay": "publish",  # also requires "subscribe"
     "subscribe": "subscribe",
     "ack": "subscribe",
+    "report": "subscribe",  # the losses and stuck calls of a client's subscribers
     "map_get": "subscribe",
     "map_changes": "subscribe",
     "map_write": "publish",

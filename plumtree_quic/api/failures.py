@@ -2,6 +2,8 @@
 
 import logging
 import time
+from collections import Counter
+from collections.abc import Mapping
 
 import attrs
 
@@ -12,6 +14,8 @@ logger = logging.getLogger("plumtree_quic")
 
 # Any member can send invalid payloads, so they are logged at most this often.
 LOG_INTERVAL_S = 10.0
+LOSS_REASONS = ("messages_failed", "messages_abandoned", "dead_letters_unsent")
+"""The counters of messages that a subscriber will never handle."""
 
 
 @attrs.define(eq=False, repr=False)
@@ -32,6 +36,15 @@ class Failures:
     def stats(self) -> dict[str, int]:
         """Return the counters."""
         return attrs.asdict(self, filter=lambda field, _: not field.name.startswith("_"))
+
+    def losses(self) -> Counter[str]:
+        """Return the counters in LOSS_REASONS."""
+        return Counter({reason: getattr(self, reason) for reason in LOSS_REASONS})
+
+    def add_losses(self, losses: Mapping[str, int]) -> None:
+        """Add the `losses` of a client."""
+        for reason, count in losses.items():
+            setattr(self, reason, getattr(self, reason) + count)
 
     def should_log(self, subject: str) -> bool:
         """Return True for each `subject` at most once per LOG_INTERVAL_S."""

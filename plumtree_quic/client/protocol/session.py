@@ -45,6 +45,7 @@ _LIMIT_FRACTIONS = {"request": 0.75, "publish": 0.2}
 _KIND_BY_OP = {
     "subscribe": "stream",
     "ack": "stream",
+    "report": "stream",
     "publish": "publish",
     "covered": "request",
     "accepted_by": "request",

@@ -5,12 +5,14 @@ import contextvars
 import logging
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from plumtree_quic.api.message import Message
 from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.api.work import WorkOptions
 from plumtree_quic.client.protocol.subscription_queue import OnGap, SubscriptionQueue
+from plumtree_quic.client.transport.driver import ClientDriver
 from plumtree_quic.concurrency.user_code import check_subscriber, name_of
 from plumtree_quic.errors import ConfigError, PlumtreeError
 from plumtree_quic.rates import Throttle
@@ -67,6 +69,18 @@ class Subscriber:
         self._queue.dead_letter = self.work.dead_letter
         self._queue.on_dead_letter_error = self._log_dead_letter_error
         return self._queue
+
+    def count_abandoned(self, started: int, queued: int, driver: ClientDriver) -> int:
+        """Log and return how many unfinished messages are lost when the client closes.
+
+        With `on_gap`, the queued ones do not count: the next process calls it before any message.
+        """
+        count = 0 if self._options.name else started + (queued if self.on_gap is None else 0)
+        if count:
+            text = "the client was closed before subscriber %s had finished (messages lost: %d)"
+            extra = {"event": "subscriber.unfinished"}
+            driver.log(partial(logger.warning, text, self.label, count, extra=extra))
+        return count
 
     def span_around(self, operation: object) -> contextlib.AbstractContextManager[object]:
         """Open the span of a dead letter's broadcast, if the client has a tracer."""

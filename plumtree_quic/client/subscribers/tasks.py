@@ -4,6 +4,7 @@ import asyncio
 import contextvars
 import logging
 import math
+import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -12,6 +13,7 @@ from plumtree_quic.api.message import Message, with_blocking_ack
 from plumtree_quic.api.retries import DEAD_LETTER_TIMEOUT_S
 from plumtree_quic.api.subscriber_runner import MAX_BATCH, SubscriberRunner, Task
 from plumtree_quic.client import calls
+from plumtree_quic.client.protocol.reports import ReportSource
 from plumtree_quic.client.subscribers.subscriber import Subscriber
 from plumtree_quic.client.transport import workers
 from plumtree_quic.client.transport.connection import Connection
@@ -48,9 +50,30 @@ class SubscriberTask(SubscriberRunner):
         self._base_context.run(_current_subscriber.set, self)
         self._is_dispatching = False
         self._queue = subscriber.new_queue()
-        self._connection = connect()
-        self._connection.add_subscription(self._queue)
+        self._report_source = ReportSource(
+            self.label, self._failures.losses, self._describe_stuck, self._on_close
+        )
+        self._subscribe()
         self.task = asyncio.create_task(self._supervise(), context=self._base_context.copy())
+
+    def _subscribe(self) -> None:
+        self._connection = self._connect()
+        self._connection.reporter.sources.add(self._report_source)
+        self._connection.add_subscription(self._queue)
+
+    def _count_queued(self) -> int:
+        return self.count_queued() + self._queue.buffer.pending
+
+    def _describe_stuck(self) -> str:
+        return self.describe_stuck(time.monotonic(), has_backlog=self._count_queued() > 0)
+
+    def _on_close(self) -> None:
+        # The call that closes the client is not canceled.
+        started = 0 if self.is_caller else sum(map(self.has_message, [None, *self.pool.tasks]))
+        driver = self._connection.driver
+        self.retrier.abandon(
+            self._subscriber.count_abandoned(started, self._count_queued(), driver)
+        )
 
     def stop(self) -> None:
         """Stop calling the subscriber. `task` ends once the calls in progress have returned."""
@@ -111,8 +134,7 @@ class SubscriberTask(SubscriberRunner):
             if queue.check_closed():
                 self.is_stopped = True
                 return
-            self._connection = self._connect()
-            self._connection.add_subscription(queue)
+            self._subscribe()
             await self._connection.wait_readable(queue, math.inf)
         # Take a durable (named) subscription's messages one at a time. The rest stay in the queue,
         # where they are discarded if the connection is lost, because the node will redeliver them.

@@ -15,6 +15,7 @@ from plumtree_quic.api.message import Message
 from plumtree_quic.api.retries import DEAD_LETTER_TIMEOUT_S, Retrier
 from plumtree_quic.api.time_limit import with_timeout
 from plumtree_quic.client import calls
+from plumtree_quic.client.protocol.reports import ReportSource
 from plumtree_quic.client.subscribers.subscriber import Subscriber
 from plumtree_quic.client.transport import workers
 from plumtree_quic.client.transport.thread_connection import ThreadConnection
@@ -23,7 +24,8 @@ from plumtree_quic.client.transport.workers import Worker
 from plumtree_quic.concurrency.keyed_queue import KeyedQueue
 from plumtree_quic.concurrency.user_code import is_awaitable, log_gap_error
 from plumtree_quic.errors import PlumtreeError
-from plumtree_quic.observe.callback_health import CallbackMonitor
+from plumtree_quic.ids import MessageId
+from plumtree_quic.observe.callback_health import CallbackMonitor, describe_stuck_calls
 
 _GAP = None  # the key and the item that stand for a call of `on_gap`
 # Idle threads are woken explicitly, but gevent raises LoopExit if a thread waits with no timeout.
@@ -48,6 +50,9 @@ class SubscriberThread:
         self._keyed: KeyedQueue[Message | None] = KeyedQueue()
         self._keys_in_use: dict[Worker, Hashable] = {}
         self._idle: dict[Worker, _thread.LockType] = {}
+        # These two are written without the driver's lock, each entry by its own worker.
+        self._unfinished: set[Worker] = set()
+        self._calls: dict[Worker, tuple[float, MessageId | None]] = {}
         self._is_reading = False
         self._has_gap = False
         self._failures = Failures()
@@ -72,6 +77,10 @@ class SubscriberThread:
             self._stop()
             return
         connection.subscriber_workers.update({worker: worker for worker in others})
+        source = ReportSource(
+            self._subscriber.label, self._failures.losses, self._describe_stuck, self._on_close
+        )
+        connection.driver.call_soon(partial(connection.reporter.sources.add, source))
         # Subscribe now, so that the node sees the subscription before the client's next call.
         connection.driver.call_soon(partial(connection.add_subscription, self._queue))
         try:
@@ -86,6 +95,20 @@ class SubscriberThread:
         for worker in others:
             worker.start_or_defer()
         connection.start_reader()
+
+    def _count_queued(self) -> int:
+        return len(self._keyed) + self._queue.buffer.pending
+
+    def _describe_stuck(self) -> str:
+        calls = self._calls.copy().values()
+        return describe_stuck_calls(calls, time.monotonic(), has_backlog=self._count_queued() > 0)
+
+    def _on_close(self) -> None:
+        started = len(self._unfinished - {workers.current_worker.get()})
+        driver = self._connection.driver
+        self._retrier.abandon(
+            self._subscriber.count_abandoned(started, self._count_queued(), driver)
+        )
 
     def _stop(self) -> None:
         for worker in self._contexts:
@@ -123,10 +146,17 @@ class SubscriberThread:
             if not worker.is_interrupted():
                 item.acquire(timeout=_IDLE_TIMEOUT_S)
         elif (message := item[1]) is not _GAP:
-            _advance(worker, self._retrier.process(message))
+            _advance(worker, self._process(worker, message))
         elif (on_gap := self._subscriber.on_gap) and (failure := self._call(on_gap)) is not None:
             log_gap_error(self._subscriber.label, failure)
             del failure  # see concurrency/user_code.py
+
+    async def _process(self, worker: Worker, message: Message) -> None:
+        self._unfinished.add(worker)
+        try:
+            await self._retrier.process(message)
+        finally:
+            self._unfinished.discard(worker)
 
     async def _next(
         self, worker: Worker
@@ -173,15 +203,19 @@ class SubscriberThread:
         self._has_gap = messages == []
         return messages is not None
 
-    def _call(self, function: Callable[..., object], *arguments: object) -> BaseException | None:
+    def _call(self, function: Callable[..., object], *arguments: Message) -> BaseException | None:
         """Call `function` in a new context, and return what it raised."""
-        context = self._contexts[_current_worker()].copy()
+        worker = _current_worker()
+        context = self._contexts[worker].copy()
+        self._calls[worker] = time.monotonic(), arguments[0].id if arguments else None
         try:
             result = context.run(function, *arguments)
             if is_awaitable(result):
                 return context.run(_run_async, result)
         except BaseException as error:
             return error
+        finally:
+            del self._calls[worker]
         return None
 
     async def attempt(self, message: Message) -> BaseException | None:

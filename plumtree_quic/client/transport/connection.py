@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from plumtree_quic.client.protocol.frames import SOCKET_NAME, client_socket_path, sockets_in
+from plumtree_quic.client.protocol.reports import REPORT_INTERVAL_S, Reporter
 from plumtree_quic.client.protocol.session import (
     CallNotStarted,
     ClientCall,
@@ -49,7 +50,8 @@ _PERMISSION_RETRY_S = 0.25
 _TIMEOUT_GRACE_S = 0.5
 # How long the node may take to write an acknowledgment to its message store.
 _ACK_TIMEOUT_S = 30.0
-# How long `close` waits for in-flight acknowledgments.
+# How long `close` waits for in-flight calls of these kinds.
+_OPS_TO_FINISH = ("ack", "report")
 _CLOSE_TIMEOUT_S = 5.0
 
 
@@ -76,6 +78,7 @@ class Connection:
         self.driver = driver
         self.timeout_s = timeout_s
         self.is_open = True
+        self.reporter = Reporter()
         self._directory = Path(directory)
         self._has_connected: bool = previous is not None and previous._has_connected
         # The last session to answer. Older ones, to leaving nodes, still finish calls and acks.
@@ -97,12 +100,15 @@ class Connection:
         self._permission_denied: tuple[float, Path] | None = None
 
     async def close(self) -> None:
-        """Wait for in-flight acknowledgments, then `abort`."""
+        """Report the last losses, wait for that and for acknowledgments, then `abort`."""
         deadline = self.driver.now() + _CLOSE_TIMEOUT_S
         try:
+            self.reporter.send(self._session, is_last=True)
             calls = [call for session in self.driver.sockets for call in session.calls.values()]
             for call in calls:
-                while call.op == "ack" and not call.is_done and self.driver.now() < deadline:
+                while (
+                    call.op in _OPS_TO_FINISH and not call.is_done and self.driver.now() < deadline
+                ):
                     await self.driver.wait(call.waiters, deadline)
         finally:
             self.abort()
@@ -116,6 +122,7 @@ class Connection:
     def disconnect(self) -> None:
         """Close all sessions permanently. A new `Connection` can take over the subscriptions."""
         self.is_open = False
+        self.reporter.sources.clear()
         for session in tuple(self.driver.sockets):
             self.driver.flush(session)
             session.close("the client was closed")
@@ -272,7 +279,7 @@ class Connection:
         self.driver.log(partial(logger.warning, text, *values, extra={"event": event}))
 
     async def keep_connected(self) -> None:
-        """Reconnect whenever there are subscriptions, until the connection is closed."""
+        """Reconnect whenever there are subscriptions, and send reports, until `close`."""
         while self.is_open:
             try:
                 if self._queues:
@@ -283,7 +290,9 @@ class Connection:
                 while self.is_open and self._queues and (retry_at := self.try_connect()) < math.inf:
                     await self.driver.wait(self._waiters, retry_at)
             else:
-                await self.driver.wait(self._waiters, math.inf)
+                self.reporter.send(self._session)
+                interval_s = REPORT_INTERVAL_S if self.reporter.sources else math.inf
+                await self.driver.wait(self._waiters, self.driver.now() + interval_s)
 
     # --- calls ----------------------------------------------------------------------------------
 

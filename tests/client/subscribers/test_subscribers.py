@@ -68,7 +68,10 @@ async def test_hung_subscriber_does_not_block_process_exit(node, tmp_path):
     process = await run(NEVER_RETURNS, tmp_path)
     try:
         async with asyncio.timeout(WAIT_S):
-            assert (*await process.communicate(), process.returncode) == (b"", b"", 0)
+            output, errors = await process.communicate()
+            assert (output, process.returncode) == (b"", 0)
+            (warning,) = errors.splitlines()
+            assert warning.endswith(b"hang had finished (messages lost: 1)")
     finally:
         if process.returncode is None:
             process.kill()

@@ -1,0 +1,70 @@
+"""Tells the node about the losses and stuck calls of a client's subscribers."""
+
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+
+import attrs
+
+from plumtree_quic.client.protocol.session import ClientCall, Session
+from plumtree_quic.errors import ConfigError, NotAllowed
+
+REPORT_INTERVAL_S = 1.0
+# The node's limit for the description of a stuck call.
+MAX_STUCK_BYTES = 1_024
+# With the limit above, a report fits in one frame even if JSON escapes every character.
+MAX_STUCK_SUBSCRIBERS = 16
+
+
+@attrs.define(eq=False, repr=False)
+class ReportSource:
+    """One running subscriber.
+
+    Attributes:
+        losses: returns its cumulative loss counters.
+        describe_stuck: returns a sentence about its stuck calls, without the subject, or "".
+        on_close: counts the messages that it has not finished.
+        collected: the part of `losses` that a report has taken over.
+    """
+
+    label: str
+    losses: Callable[[], Counter[str]]
+    describe_stuck: Callable[[], str]
+    on_close: Callable[[], None]
+    collected: Counter[str] = attrs.field(factory=Counter)
+
+
+@attrs.define(eq=False, repr=False)
+class Reporter:
+    """Sends the `report` calls of one connection, and only if something has changed."""
+
+    sources: set[ReportSource] = attrs.field(factory=set)
+    _unsent: Counter[str] = attrs.field(factory=Counter)
+    _last_call: ClientCall | None = None
+    _has_stuck_calls: bool = False
+
+    def send(self, session: Session | None, *, is_last: bool = False) -> None:
+        """Report to `session`. Losses wait while there is none, or a report is in flight."""
+        stuck = []
+        for source in self.sources:
+            if is_last:
+                source.on_close()
+            losses = source.losses()
+            self._unsent += losses - source.collected
+            source.collected = losses
+            if problem := source.describe_stuck():
+                stuck.append(f"{source.label[-100:]} {problem}")
+        is_in_flight = self._last_call is not None and not self._last_call.is_done
+        if session is None or not session.is_open or (is_in_flight and not is_last):
+            return
+        if self._unsent or stuck or self._has_stuck_calls:
+            stuck = sorted(stuck)[:MAX_STUCK_SUBSCRIBERS]
+            self._last_call = session.start({"op": "report", "lost": self._unsent, "stuck": stuck})
+            self._last_call.on_change = partial(self._on_done, self._unsent)
+            self._unsent = Counter()
+            self._has_stuck_calls = bool(stuck)
+
+    def _on_done(self, losses: Counter[str], call: ClientCall) -> None:
+        # A node that predates this call, or denies it, would reject it again.
+        if call.error is not None and not isinstance(call.error, ConfigError | NotAllowed):
+            self._unsent += losses
