@@ -18,6 +18,8 @@ from plumtree_quic.messages.groups import (
 from plumtree_quic.messages.signed import Range
 
 KEEP_PREFIX = "keep:"
+# Keepers serve it without advertising it. Those of release 0.4.0 refuse the call.
+INQUIRY_HANDLER = "keeper:inquiry"
 KEEPERS_SINCE_MINOR = 4
 MAX_FORMER_IDS = 8
 # With these limits, an answer fits in one frame.
@@ -30,11 +32,22 @@ MAX_SHAPE_BYTES = 16_000
 
 @attrs.frozen
 class Shape:
-    """A group's `topics` and `replicas`, and whether its `keepers` name the node that asked."""
+    """A group's patterns, and whether its `keepers` name the node that asked.
+
+    `keepers` is empty if the replica runs release 0.4.0, or if they exceed the limits of a shape.
+    """
 
     topics: tuple[str, ...]
     replicas: tuple[str, ...]
     is_named: bool
+    keepers: tuple[str, ...] = ()
+
+    @property
+    def is_within_limits(self) -> bool:
+        """Whether its patterns fit in an answer."""
+        patterns = self.topics + self.replicas + self.keepers
+        size = len("".join(patterns).encode())
+        return len(patterns) <= MAX_SHAPE_PATTERNS and size <= MAX_SHAPE_BYTES
 
 
 class Question(NamedTuple):
@@ -102,6 +115,20 @@ class Answer:
     progress: tuple[Progress, ...] = ()
     announced: MarkRanges = ()
     shape: Shape | None = None
+
+
+@attrs.frozen
+class Inquiry:
+    """A keeper's call to another keeper of a group, which replies with a claim.
+
+    A claim has a `Progress` for each question, in which `held` are the pending messages that the
+    other keeper retains. The first three fields are those of the caller's ledger.
+    """
+
+    handler: str
+    identity: NodeId
+    replicas: tuple[str, ...]
+    questions: tuple[Question, ...]
 
 
 @attrs.frozen(kw_only=True)

@@ -11,7 +11,15 @@ from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages import keepers
-from plumtree_quic.messages.keepers import Answer, Offer, Progress, Question, SavedLedger, Shape
+from plumtree_quic.messages.keepers import (
+    Answer,
+    Inquiry,
+    Offer,
+    Progress,
+    Question,
+    SavedLedger,
+    Shape,
+)
 from plumtree_quic.wire import groups, values
 from plumtree_quic.wire.calls import MAX_HANDLER_NAME_BYTES
 from plumtree_quic.wire.groups import read_process, read_rows
@@ -84,6 +92,39 @@ def read_answer(data: bytes) -> Answer:
     )
 
 
+def pack_inquiry(inquiry: Inquiry) -> bytes:
+    """Encode an inquiry."""
+    fields = (
+        inquiry.handler,
+        str(inquiry.identity),
+        list(map(str, inquiry.replicas)),
+        [(*stream, first, last) for stream, first, last in inquiry.questions],
+    )
+    return values.pack(fields)
+
+
+def read_inquiry(data: bytes) -> Inquiry:
+    """Decode an inquiry."""
+    fields = values.unpack_array(data, 4)
+    return Inquiry(
+        handler=values.read_text(fields[0], MAX_HANDLER_NAME_BYTES),
+        identity=groups.read_node_id(fields[1]),
+        replicas=_read_patterns(fields[2]),
+        questions=tuple(map(_read_question, read_rows(fields[3], keepers.MAX_QUESTIONS, 4))),
+    )
+
+
+def pack_claim(claim: Iterable[Progress]) -> bytes:
+    """Encode the reply to an inquiry."""
+    return values.pack(([(*stream, *rest) for stream, *rest in claim],))
+
+
+def read_claim(data: bytes) -> tuple[Progress, ...]:
+    """Decode the reply to an inquiry."""
+    fields = values.unpack_array(data, 1)
+    return tuple(map(_read_progress, read_rows(fields[0], keepers.MAX_QUESTIONS, 7)))
+
+
 def pack_ledger(saved: SavedLedger) -> bytes:
     """Encode a ledger."""
     fields = (
@@ -149,7 +190,8 @@ def _read_progress(row: tuple[Any, ...]) -> Progress:
 
 def _pack_shape(shape: Shape) -> tuple[object, ...]:
     topics = [(str(each), isinstance(each, Topic)) for each in shape.topics]
-    return topics, list(map(str, shape.replicas)), shape.is_named
+    fields = (topics, list(map(str, shape.replicas)), shape.is_named)
+    return (*fields, list(map(str, shape.keepers))) if shape.keepers else fields
 
 
 def _read_shape(row: tuple[Any, ...]) -> Shape:
@@ -158,9 +200,19 @@ def _read_shape(row: tuple[Any, ...]) -> Shape:
     for text, is_literal, *_ in read_rows(row[0], max_count, 2):
         topic = values.read_text(text, keepers.MAX_SHAPE_BYTES)
         topics.append(Topic(topic) if read_flag(is_literal) else topic)
-    replicas = [
-        values.read_text(each, keepers.MAX_SHAPE_BYTES) for each in read_array(row[1], max_count)
-    ]
-    if len("".join(topics + replicas).encode()) > keepers.MAX_SHAPE_BYTES:
+    replicas = _read_patterns(row[1])
+    named = _read_patterns(row[3]) if len(row) > 3 else ()
+    _check_size((*topics, *replicas, *named))
+    return Shape(tuple(topics), replicas, read_flag(row[2]), named)
+
+
+def _read_patterns(value: object) -> tuple[str, ...]:
+    items = read_array(value, keepers.MAX_SHAPE_PATTERNS)
+    patterns = tuple(values.read_text(each, keepers.MAX_SHAPE_BYTES) for each in items)
+    _check_size(patterns)
+    return patterns
+
+
+def _check_size(patterns: Iterable[str]) -> None:
+    if len("".join(patterns).encode()) > keepers.MAX_SHAPE_BYTES:
         raise WireError("a group's patterns are too long")
-    return Shape(tuple(topics), tuple(replicas), read_flag(row[2]))

@@ -18,7 +18,7 @@ API = NodeId("spiffe://shop/api#1")
 STREAM = (member_key(API), 7)
 ROWS = ((STREAM, ((1, 3), (9, 9))),)
 MARKS = ((Mark(STREAM, STREAM, Suspicion.SUSPECT), ((4, 4),)),)
-SHAPE = Shape(("orders.*", Topic("a.*")), ("/billing/*",), is_named=True)
+SHAPE = Shape(("orders.*", Topic("a.*")), ("/billing/*",), is_named=True, keepers=("/archive",))
 OFFER = Offer(
     receiver_epoch=5,
     is_greeting=True,
@@ -52,15 +52,18 @@ LEDGER = SavedLedger(
     marks=MARKS,
     local_replica=STREAM,
 )
+INQUIRY = keepers.Inquiry(LEDGER.handler, API.identity, SHAPE.replicas, OFFER.questions)
 each_kind = pytest.mark.parametrize(
     ("value", "pack", "read"),
     [
         (OFFER, codec.pack_offer, codec.read_offer),
         (ANSWER, codec.pack_answer, codec.read_answer),
         (LEDGER, codec.pack_ledger, codec.read_ledger),
+        (INQUIRY, codec.pack_inquiry, codec.read_inquiry),
+        (ANSWER.progress, codec.pack_claim, codec.read_claim),
         ([API], codec.pack_node_ids, codec.read_node_ids),
     ],
-    ids=["offer", "answer", "ledger", "IDs"],
+    ids=["offer", "answer", "ledger", "inquiry", "claim", "IDs"],
 )
 
 

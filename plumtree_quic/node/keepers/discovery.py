@@ -18,6 +18,8 @@ from plumtree_quic.api.work import GROUP_NAME
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.driver.streams import Streams
+from plumtree_quic.node.rpc.builtins import Builtin
+from plumtree_quic.node.rpc.handlers import Handlers
 from plumtree_quic.node.rpc.requests import Requests
 from plumtree_quic.node.state import NodeState
 
@@ -52,6 +54,7 @@ class Discovery:
     _driver: Driver
     _streams: Streams
     _requests: Requests
+    _handlers: Handlers
     _config: PlumtreeConfig
     _ledgers: Mapping[str, bytes]
     keeper: Keeper | None = None
@@ -66,6 +69,7 @@ class Discovery:
             self._start_keeper()
 
     def _start_keeper(self) -> Keeper:
+        from plumtree_quic.messages.keepers import INQUIRY_HANDLER
         from plumtree_quic.node.keepers.keeper import Keeper
 
         if self.keeper is None:
@@ -73,6 +77,8 @@ class Discovery:
             self.keeper = Keeper(
                 self._driver, self._streams, self._requests, store, self._config, self._ledgers
             )
+            builtin = Builtin(lambda _: True, self.keeper.on_inquiry)
+            self._handlers.add_unadvertised(INQUIRY_HANDLER, builtin)
             self._scan_soon(0.0)
         if self.has_published:
             self.keeper.on_published()

@@ -26,6 +26,7 @@ from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keepers import MAX_FORMER_IDS, Answer, Offer
 from plumtree_quic.node.keepers.archive import Archive
 from plumtree_quic.node.keepers.courier import Courier
+from plumtree_quic.node.keepers.inquiries import Inquiries
 from plumtree_quic.node.keepers.keeper_health import KeeperHealth
 from plumtree_quic.node.keepers.saved_ledgers import SavedLedgers
 from plumtree_quic.node.rpc.requests import OutgoingRequest, Requests
@@ -74,6 +75,7 @@ class Keeper:
         self._saved = SavedLedgers(store, ledgers)
         self.directory = Directory(member_key(self._local_id))
         self.health = KeeperHealth(self.directory, self._archive, store)
+        self._inquiries = Inquiries(driver, streams, requests, self.directory, self._archive)
         self._has_published = False
         self.answered = Waiters()
         self._arrivals: TopicIndex = SeqSets()
@@ -322,6 +324,19 @@ class Keeper:
             if ticket := self._saved.save(self.directory.groups):
                 await self._streams.when_durable(ticket)
 
+    def on_inquiry(self, caller: NodeId, payload: bytes) -> bytes | None:
+        """Answer another keeper."""
+        if self._is_closed:
+            return None
+        self.flush()
+        # Otherwise, two keepers that stop together could each rely on the other.
+        is_retaining = self._stopping_since == inf or self._is_durable
+        return self._inquiries.answer(caller, payload, is_retaining=is_retaining)
+
+    @property
+    def _is_durable(self) -> bool:
+        return self._store is not None and self._store.durable
+
     # --- periodic work and shutdown ---------------------------------------------------------------
 
     def tick(self) -> None:
@@ -331,6 +346,7 @@ class Keeper:
         self._remove_unkept()  # no loss: the group no longer names this node
         for group in self.directory.groups:
             group.sweep(self._archive.available, now)
+        self._inquiries.tick(now)
         self._archive.trim()
         self._saved.save(self.directory.groups)
         may_relay = self._driver.policy.may_relay(self._local_id)
@@ -346,7 +362,7 @@ class Keeper:
         return [name for name in names if name not in self.health.problems]
 
     def is_handing_over(self) -> bool:
-        """Whether replicas are about to confirm or take pending messages. This asks them."""
+        """Whether replicas or keepers may yet take over pending messages. This asks them."""
         self.flush()
         now = time.monotonic()
         # A replica that is stopping too relies on this node to report what it holds.
@@ -360,17 +376,23 @@ class Keeper:
         ]
         for group in groups:
             self.wake(group)
-        return bool(groups)
+        since = self._stopping_since
+        are_keepers_asked = [
+            self._inquiries.ask_before_stopping(group, now)
+            for group in self.directory.groups
+            if not self._is_durable and group.count_at_risk(since, claimed_since=since)
+        ]
+        return bool(groups) or any(are_keepers_asked)
 
     def save_and_report(self) -> None:
         """Save the ledgers, and report the messages that stop with this node."""
         self.flush()
         self._saved.save(self.directory.groups, is_last=True)
-        is_durable = self._store is not None and self._store.durable
+        is_durable = self._is_durable
         has_asked = self._stopping_since < inf
         since = self._stopping_since if has_asked else time.monotonic() - CALL_TIMEOUT_S
         for group in self.directory.groups:
-            if lost_count := group.count_at_risk(since):
+            if lost_count := group.count_at_risk(since, claimed_since=self._stopping_since):
                 if not is_durable:
                     self.directory.lost["abandoned"] += lost_count
                 logger.warning(
@@ -386,6 +408,7 @@ class Keeper:
     def close(self) -> None:
         """Stop all calls."""
         self._is_closed = True
+        self._inquiries.close()
         for task in self._tasks.values():
             task.cancel()
         self.answered.wake()

@@ -44,10 +44,11 @@ class Builtins:
     _transport: "RpcTransport"
     _report_denied: Callable[[NodeId, str, str], None]  # (caller, handler, reason)
     by_name: dict[str, Builtin] = attrs.field(factory=dict)
+    unadvertised: dict[str, Builtin] = attrs.field(factory=dict)
 
     def on_call(self, peer: NodeId, seq: int, call: wire.CallPayload, announced_size: int) -> None:
         """Answer a call. `announced_size` is 0 unless its payload comes in pieces."""
-        builtin = self.by_name.get(call.name)
+        builtin = self.by_name.get(call.name) or self.unadvertised.get(call.name)
         transport = self._transport
         if builtin is None:
             self._reject(peer, seq, RejectReason.NO_HANDLER)

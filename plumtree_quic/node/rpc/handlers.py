@@ -158,6 +158,10 @@ class Handlers:
         self._advertise_with(list(builtins), advice, attracts_work=attracts_work)
         self._builtins.by_name.update(builtins)
 
+    def add_unadvertised(self, name: str, builtin: Builtin) -> None:
+        """Register a built-in handler that the member record does not list."""
+        self._builtins.unadvertised[name] = builtin
+
     def _advertise_with(self, new: Sequence[str], advice: str, *, attracts_work: bool) -> None:
         names = (*self._handlers, *self._builtins.by_name)
         if len(" ".join((*names, *new))) > wire.MAX_HANDLER_LIST_BYTES:

@@ -9,7 +9,8 @@ The keeper talks to one replica at a time, its target, and follows these rules:
    set a barrier before the publisher's later messages. While the target cannot take a publisher's
    messages, for lack of a key, offer those of the others.
 4. Turn to another replica if the target fails, leaves, or does not take what it was offered.
-5. Count a pending message as lost once neither the keeper nor a live replica has it.
+5. Count a pending message as lost once neither the keeper, a live replica nor another keeper has
+   it. See other_keepers.py.
 """
 
 from collections import deque
@@ -28,6 +29,7 @@ from plumtree_quic.proto.groups.forwarder import FORWARD_DELAY_S, REFORWARD_INTE
 from plumtree_quic.proto.groups.ownership import owner_of
 from plumtree_quic.proto.groups.sets import SeqSets
 from plumtree_quic.proto.keepers.ledger import Ledger, TopicIndex
+from plumtree_quic.proto.keepers.other_keepers import OtherKeepers
 
 POLL_INTERVAL_S = 0.25
 CALL_TIMEOUT_S = 3.0
@@ -107,6 +109,8 @@ class KeptGroup:
     Attributes:
         seen_at: when the group last had a replica, or when the ledger was opened.
         last_heard: the replica that has most recently answered a greeting.
+        uncovered_streams: as of the last sweep, the streams with pending messages that neither this
+            keeper nor a replica had.
     """
 
     ledger: Ledger
@@ -114,6 +118,8 @@ class KeptGroup:
     seen_at: float
     replicas: dict[Process, _Session] = attrs.field(factory=dict)
     last_heard: Process | None = None
+    others: OtherKeepers = attrs.field(factory=OtherKeepers)
+    uncovered_streams: list[Process] = attrs.field(factory=list)
     _visit: _Visit | None = None
     _failing_since: float = inf
     _sweep_at: float = attrs.field(init=False)
@@ -419,12 +425,17 @@ class KeptGroup:
         retained: SeqSets[Process] = SeqSets()
         missing: SeqSets[Process] = SeqSets()
         unheld = set()
+        self.others.expire(now)
+        claims = self.others.claims()
+        self.uncovered_streams = []
         newest_own = max((each for each in ledger.done if each[0] == self._local_key), default=None)
         for stream in dict.fromkeys([*ledger.pending, *ledger.done]):
             retained[stream] = available(stream)
             range_count = max(len(each.get(stream, ())) for each in (ledger.pending, *held))
             is_full = range_count > MAX_HELD_RANGES
-            copies = [retained] if is_full else [retained, *held]
+            if any(self._pending_outside(stream, [retained, *held])):
+                self.uncovered_streams.append(stream)
+            copies = [retained] if is_full else [retained, *held, *claims]
             missing.add(stream, self._pending_outside(stream, copies))
             for span in missing[stream].ranges() if stream in self._missing else ():
                 ledger.expire(stream, self._missing[stream].within(*span))
@@ -474,8 +485,8 @@ class KeptGroup:
         """Whether a replica has answered after this time, and was not leaving."""
         return bool(self._staying(since))
 
-    def count_at_risk(self, since: float) -> int:
-        """Return how many pending messages no such replica holds."""
-        held = [each.held for each in self._staying(since)]
+    def count_at_risk(self, since: float, *, claimed_since: float = inf) -> int:
+        """Return how many pending messages no such replica holds, and no keeper has claimed."""
+        held = [each.held for each in self._staying(since)] + self.others.claims(claimed_since)
         spans = (each for key in self.ledger.pending for each in self._pending_outside(key, held))
         return sum(last - first + 1 for first, last in spans)

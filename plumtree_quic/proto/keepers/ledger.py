@@ -15,7 +15,7 @@ from plumtree_quic.config.patterns import PatternTree, compile_patterns
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Mark, MarkRanges, Process, Suspicion
-from plumtree_quic.messages.keepers import MAX_RANGES, Progress, SavedLedger, Shape
+from plumtree_quic.messages.keepers import MAX_RANGES, Inquiry, Progress, SavedLedger, Shape
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.groups.sets import SeqSets, size_of
 
@@ -67,13 +67,21 @@ class Ledger:
 
     def believes(self, identity: NodeId, shape: Shape | None) -> bool:
         """Whether an identity shares this position. Otherwise it could swallow messages."""
+        return self._is_shared_with(identity, () if shape is None else shape.replicas)
+
+    def is_asked_by(self, inquiry: Inquiry) -> bool:
+        """Whether another keeper's ledger is for the same group."""
+        is_same_group = inquiry.handler == self.handler
+        return is_same_group and self._is_shared_with(inquiry.identity, inquiry.replicas)
+
+    def _is_shared_with(self, identity: NodeId, replicas: tuple[str, ...]) -> bool:
         if identity == self.identity:
             return True
-        return (
-            shape is not None
-            and _admits(self.shape.replicas, identity)
-            and _admits(shape.replicas, self.identity)
-        )
+        return _admits(self.shape.replicas, identity) and _admits(replicas, self.identity)
+
+    def names(self, member: NodeId) -> bool:
+        """Whether the group names a member in `keepers`."""
+        return bool(self.shape.keepers) and _admits(self.shape.keepers, member.identity)
 
     # --- messages ---------------------------------------------------------------------------------
 
@@ -94,7 +102,7 @@ class Ledger:
             self.is_changed = True
 
     def on_progress(self, progress: Progress) -> None:
-        """Apply a replica's answer about a stream."""
+        """Apply a replica's or keeper's answer about a stream."""
         stream = progress.stream
         if stream not in self.pending:
             return
@@ -114,7 +122,7 @@ class Ledger:
         self.pending.remove(stream, done)
 
     def expire(self, stream: Process, ranges: Sequence[Range]) -> None:
-        """Give up pending messages that neither the keeper nor a replica has."""
+        """Give up pending messages that no keeper or replica has."""
         self.lost["expired"] += size_of(ranges)
         self.is_changed |= bool(ranges)
         self.pending.remove(stream, ranges)

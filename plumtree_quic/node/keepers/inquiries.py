@@ -1,0 +1,163 @@
+"""Asks a group's other keepers whether they have the messages that this one is about to report.
+
+Any member could claim to have them, so only two kinds are believed, and answered: the keepers that
+the group names, and for its own messages, the publisher's identity.
+"""
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Iterable
+from functools import partial
+from itertools import islice
+
+import attrs
+
+from plumtree_quic.driver.driver import Driver
+from plumtree_quic.driver.streams import Streams
+from plumtree_quic.errors import PlumtreeError, WireError
+from plumtree_quic.ids import NodeId
+from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.groups import Process
+from plumtree_quic.messages.keepers import INQUIRY_HANDLER, MAX_QUESTIONS, Inquiry, Question
+from plumtree_quic.node.keepers.archive import Archive
+from plumtree_quic.node.rpc.requests import OutgoingRequest, Requests
+from plumtree_quic.proto.groups.sets import SeqSets
+from plumtree_quic.proto.keepers.directory import Directory
+from plumtree_quic.proto.keepers.kept_group import CALL_TIMEOUT_S, SWEEP_INTERVAL_S, KeptGroup
+from plumtree_quic.proto.keepers.ledger import Ledger
+from plumtree_quic.proto.keepers.other_keepers import answer_inquiry
+from plumtree_quic.wire.keepers import pack_claim, pack_inquiry, read_claim, read_inquiry
+
+# Each sweep then sees a claim that is newer than the previous sweep.
+INTERVAL_S = SWEEP_INTERVAL_S / 2
+# A stopping keeper asks more often, because its last messages may still be on their way.
+STOPPING_INTERVAL_S = 0.05
+
+
+@attrs.define(eq=False, repr=False)
+class Inquiries:
+    """Both sides of the exchange. Call `tick` every second."""
+
+    _driver: Driver
+    _streams: Streams
+    _requests: Requests
+    _directory: Directory
+    _archive: Archive
+    _tasks: dict[tuple[KeptGroup, NodeId], asyncio.Task[None]] = attrs.field(factory=dict)
+    # While this node stops, the keepers whose last call has failed.
+    _failed: set[tuple[KeptGroup, NodeId]] = attrs.field(factory=set)
+
+    def _is_trusted(self, ledger: Ledger, member: NodeId, stream: Process) -> bool:
+        origin = self._streams.origin_id(stream[0])
+        return ledger.names(member) or (origin is not None and origin.identity == member.identity)
+
+    # --- asking -----------------------------------------------------------------------------------
+
+    def tick(self, now: float) -> None:
+        """Ask about the messages that neither this node nor a replica has."""
+        for group in self._directory.groups:
+            for keeper in self._keepers(group.ledger, group.uncovered_streams):
+                if now >= group.others.asked_at(keeper) + INTERVAL_S:
+                    self._start(group, keeper)
+
+    def ask_before_stopping(self, group: KeptGroup, now: float) -> bool:
+        """Ask about all pending messages. Return whether any keeper may yet claim them."""
+        keepers = self._keepers(group.ledger, group.ledger.pending)
+        keepers = [each for each in keepers if (group, each) not in self._failed]
+        for keeper in keepers:
+            if now >= group.others.asked_at(keeper) + STOPPING_INTERVAL_S:
+                self._start(group, keeper, is_stopping=True)
+        return bool(keepers)
+
+    def _keepers(self, ledger: Ledger, streams: Iterable[Process]) -> list[NodeId]:
+        """Return the other live members that may retain messages of these streams."""
+        if not (origins := {origin for origin, _ in streams}):
+            return []
+        live = {each.key: each.node_id for each in self._driver.members if each.is_live}
+        # A publisher can return with its store under another instance name.
+        departed = filter(None, map(self._streams.origin_id, origins - live.keys()))
+        identities = {each.identity for each in departed}
+        return [
+            member
+            for key, member in live.items()
+            if member != self._driver.node_id
+            and (key in origins or member.identity in identities or ledger.names(member))
+        ]
+
+    def _start(self, group: KeptGroup, keeper: NodeId, *, is_stopping: bool = False) -> None:
+        key = (group, keeper)
+        if key not in self._tasks:
+            task = self._tasks[key] = asyncio.create_task(self._ask(group, keeper), name="keeper")
+            task.add_done_callback(partial(self._on_done, key, is_stopping))
+
+    def _on_done(
+        self, key: tuple[KeptGroup, NodeId], is_stopping: bool, task: asyncio.Task[None]
+    ) -> None:
+        del self._tasks[key]
+        try:
+            task.result()
+        except (PlumtreeError, asyncio.CancelledError):
+            if is_stopping:
+                self._failed.add(key)
+
+    async def _ask(self, group: KeptGroup, keeper: NodeId) -> None:
+        ledger = group.ledger
+        asked_at = time.monotonic()
+        held: SeqSets[Process] = SeqSets()
+        questions = deque(
+            Question(stream, each.lowest, each.highest)
+            for stream, each in ledger.pending.items()
+            if self._is_trusted(ledger, keeper, stream)
+        )
+        while questions:
+            page = tuple(islice(questions, MAX_QUESTIONS))
+            inquiry = Inquiry(ledger.handler, ledger.identity, ledger.shape.replicas, page)
+            request = OutgoingRequest(INQUIRY_HANDLER, pack_inquiry(inquiry), b"", CALL_TIMEOUT_S)
+            claim = read_claim(await self._requests.request(keeper, request))
+            progress = {each.stream: each for each in claim}
+            for stream, first, last in page:
+                questions.popleft()
+                if (each := progress.get(stream)) is None:
+                    continue
+                if each.first != first or each.last > last:
+                    raise WireError("a claim exceeds its question")
+                held.add(stream, each.held)
+                ledger.on_progress(each)
+                if each.last < last and (each.held or each.done):
+                    questions.append(Question(stream, each.last + 1, last))
+        group.others.on_claim(keeper, held, asked_at)
+
+    def close(self) -> None:
+        """Cancel the calls."""
+        for task in self._tasks.values():
+            task.cancel()
+
+    # --- answering --------------------------------------------------------------------------------
+
+    def answer(self, caller: NodeId, payload: bytes, *, is_retaining: bool) -> bytes | None:
+        """Return a claim, or None while the ledger is being loaded.
+
+        `is_retaining` is false if this node is stopping, and its messages will not outlive it.
+        """
+        inquiry = read_inquiry(payload)
+        ledgers = (each.ledger for each in self._directory.groups)
+        ledger = next((each for each in ledgers if each.is_asked_by(inquiry)), None)
+        if ledger is None:
+            return pack_claim(())
+        if not ledger.is_loaded:
+            return None
+        allowed = (
+            each for each in inquiry.questions if self._is_trusted(ledger, caller, each.stream)
+        )
+        inquiry = attrs.evolve(inquiry, questions=tuple(allowed))
+        offerable = self._offerable if is_retaining else lambda _: Intervals()
+        return pack_claim(tuple(answer_inquiry(ledger, inquiry, offerable)))
+
+    def _offerable(self, stream: Process) -> Intervals:
+        local_id = self._driver.node_id
+        origin = self._streams.origin_id(stream[0])
+        is_own = origin is not None and origin.identity == local_id.identity
+        if is_own or self._driver.policy.may_relay(local_id):
+            return self._archive.available(stream)
+        return Intervals()
