@@ -535,3 +535,14 @@ def test_origin_is_resolved_only_from_its_own_certificate():
     assert verifier.origin_of(signed("a", b"a" * 16)) == NodeId("spiffe://test/node/a")
     assert verifier.origin_of(signed("b", b"a" * 16)) is None
     assert verifier.origin_of(signed("a", b"b" * 16)) is None
+
+
+def test_copies_of_a_rejected_item_are_counted_once(rig):
+    rig.knows(A, C)
+    frames = [Repair(1, rig.bundle(A, by=C)), Records((rig.record(A, by=C),), ())]
+    for peer in (A, B, B):
+        for frame in frames:
+            assert len(rig.verifier.admit(peer, frame, 0.0).rejections) == 1
+    assert rig.verifier.counters.gate_refused == 2
+    rig.verifier.admit(B, Repair(1, rig.bundle(A, first=2, by=C)), 0.0)
+    assert rig.verifier.counters.gate_refused == 3
