@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 
 from plumtree_quic import Delegate, Gap, MemoryStore, NodeClosed, NodeId, PlumtreeConfig
+from plumtree_quic.node.pubsub.bookmark import set_bookmark
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
@@ -207,3 +208,25 @@ async def test_messages_that_no_next_process_may_get_are_reported(is_iterator, c
             net.partition(reader.node)
         await (reader.node.shutdown() if cause == "no leave" else reader.leave())
         assert {"sealed_unreadable", "order_gaps"} <= set(reader.alarms)
+
+
+@virtual
+async def test_resumed_subscriber_does_not_wait_for_epochs_that_it_has_handled():
+    async with cluster(1, config=CONFIG) as net:
+        reader = await Reader(net, has_store=True).start()
+        publisher = Reader(net, "p", has_store=True)
+        for payload in (b"first", b"second"):
+            await publisher.start(settle_s=3)
+            await publisher.node.broadcast(payload, "news")
+            await publisher.leave()
+        await net[0].broadcast(b"", "news")
+        await asyncio.sleep(1)
+        await reader.leave()
+        set_bookmark(reader.store, reader.store.head - 1)
+        await reader.start(settle_s=3)
+        await publisher.start(settle_s=3)
+        await publisher.node.broadcast(b"third", "news")
+        await asyncio.sleep(3)
+        assert list(filter(None, reader.received)) == [b"first", b"second", b"third"]
+        await asyncio.sleep(SETTLE_S)
+        assert reader.alarms == []

@@ -287,26 +287,34 @@ def test_disabled_sync_schedules_no_timer():
 
 
 def joined_with_baseline():
-    """Return a node whose first neighbor, P[0], has put messages 1 to 90 in its baseline."""
+    """Return a node whose first neighbor, P[0], has seen messages 1 to 90, and holds 80 to 90."""
     me = core(config=LAN)
     for peer in P[:2]:
         me.link_up(peer, 0.0)
-    me.receive(P[0], digest(("o", 1, ((1, 90),))), 0.0)
+    me.receive(P[0], digest(("o", 1, ((80, 90),))), 0.0)
     return me
 
 
-def test_old_messages_stay_in_the_baseline_if_another_peer_forwards_them():
+@pytest.mark.parametrize(("peer", "seq"), [(P[0], 70), (P[1], 70), (P[1], 85)])
+def test_old_messages_stay_in_the_baseline_if_a_peer_fetches_and_forwards_them(peer, seq):
     me = joined_with_baseline()
-    assert delivered(me.receive(P[1], gossip(70, signed_at=0), 1.0)) == []
-    me.receive(P[1], ihave(71), 1.0)
-    assert delivered(me.receive(P[1], Repair(1, bundle(71, signed_at=0)), 1.0)) == []
+    assert delivered(me.receive(peer, gossip(seq, signed_at=0), 1.0)) == []
+    me.receive(peer, ihave(seq + 1), 1.0)
+    assert delivered(me.receive(peer, Repair(1, bundle(seq + 1, signed_at=0)), 1.0)) == []
     assert me.streams.by_key[ORIGIN, 1].baseline.ranges() == [(1, 90)]
     assert me.missing_range_count() == 0
 
 
-def test_what_the_first_neighbor_forwards_is_new_whatever_its_signing_time():
+def test_message_that_the_digest_overtook_is_new_whatever_its_signing_time():
     me = joined_with_baseline()
     assert delivered(me.receive(P[0], gossip(90, signed_at=0), 0.0)) == [90]
     for peer in (P[1], P[0]):
         me.receive(peer, ihave(89), 0.0)
     assert delivered(me.receive(P[1], Repair(1, bundle(89, signed_at=0)), 0.0)) == [89]
+
+
+def test_old_messages_stay_in_the_baseline_if_its_source_restarts_and_forwards_them():
+    me = joined_with_baseline()
+    me.link_down(P[0], 1.0)
+    me.link_up(P[0], 2.0)
+    assert delivered(me.receive(P[0], gossip(90, signed_at=0), 2.0)) == []
