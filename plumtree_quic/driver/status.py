@@ -188,7 +188,11 @@ class DriverStatus:
             dial_error=str(dialer.dial_error() or ""),
             alive=core.table.alive_count() - 1,
             dead=core.table.known_count() - core.table.alive_count(),
-            lagging=self._members_behind(),
+            lagging=tuple(
+                each
+                for each in self._members_behind()
+                if not flow.receivers.is_keeping_up(member_key(each))
+            ),
             slowest=tuple(flow.receivers.node_ids(flow.slowest)),
             incompatible=tuple(core.legacy.unaware_peers.values()),
             seeds=len(set(dialer.seeds) - dialer.self_seeds),

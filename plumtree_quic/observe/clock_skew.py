@@ -44,7 +44,9 @@ class ClockSkewDetector:
 
     def on_clock_step(self, step_s: float, now: float) -> None:
         """Record that the local clock was stepped by `step_s`, negative if backward."""
-        self._last_step = (step_s, now)
+        net_s = self.unconfirmed_step_s(now) + step_s
+        is_undone = abs(net_s) <= AGE_TOLERANCE_S
+        self._last_step = (0.0 if is_undone else step_s, now)
 
     def unconfirmed_step_s(self, now: float) -> float:
         """Return a recent clock step in seconds, or 0 once a message has arrived without skew."""

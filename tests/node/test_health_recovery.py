@@ -129,3 +129,16 @@ async def test_rolling_update_never_degrades_a_running_node(size, names):
                 await stop(running.pop())
             await asyncio.sleep(10.0)
     assert reasons == set()
+
+
+@virtual
+async def test_join_does_not_degrade_a_member_that_is_slow_to_connect():
+    async with cluster(3) as net:
+        net.delay(0.1, net[2])
+        async with (
+            watching(net, 0.02) as reasons,
+            net.node("api") as api,
+            watching([api], 0.02) as own_reasons,
+        ):
+            await asyncio.sleep(3.0)
+    assert reasons | own_reasons == set()

@@ -29,6 +29,13 @@ def test_catch_up_after_a_restart_is_not_clock_skew():
         assert detector.behind(float(at)) == ()
 
 
+def test_clock_step_is_no_longer_reported_once_it_is_undone():
+    detector = ClockSkewDetector(60.0)
+    detector.on_clock_step(3_600.0, 5.0)
+    detector.on_clock_step(-3_599.0, 20.0)
+    assert detector.unconfirmed_step_s(21.0) == 0.0
+
+
 def test_clock_step_is_unconfirmed_until_a_message_agrees():
     detector = ClockSkewDetector(60.0)
     assert detector.unconfirmed_step_s(0.0) == 0.0

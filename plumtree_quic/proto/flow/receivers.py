@@ -153,6 +153,11 @@ class Receivers:
             if receiver.is_lagging
         }
 
+    def is_keeping_up(self, key: MemberKey) -> bool:
+        """Return whether a lagging member has recovered, although it may not be reinstated yet."""
+        receiver = self._receivers.get(key[:KEY_PREFIX_BYTES])
+        return receiver is not None and receiver.probes_passed >= MIN_PROBES
+
     def record_probe(self, confirmed: Iterable[bytes]) -> list[NodeId]:
         """Record which lagging members confirmed a probe, and return those now reinstated."""
         passed = set(confirmed)

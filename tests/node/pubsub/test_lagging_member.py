@@ -60,6 +60,43 @@ async def test_health_names_a_lagging_member_until_it_catches_up(pki, monkeypatc
             assert not any("no longer waits" in each for each in a.health().reasons)
 
 
+@contextlib.asynccontextmanager
+async def left_behind(publisher, member, monkeypatch):
+    """Drop the messages to `member` until the block ends, starting it once the member lags."""
+    receive = inside.core(member).receive
+
+    def drop_messages(peer, message, now):
+        return [] if isinstance(message, Gossip | Chunk | Repair) else receive(peer, message, now)
+
+    with monkeypatch.context() as starved:
+        starved.setattr(inside.core(member), "receive", drop_messages)
+        async with publishing(publisher):
+            await until(lambda: publisher.stats()["members_behind"])
+        yield
+
+
+@pytest.mark.parametrize("packet_engine", ["auto"], indirect=True)
+@virtual
+async def test_idle_publisher_recovers_once_the_missed_messages_have_expired(pki, monkeypatch):
+    async with cluster(pki, "ab", PlumtreeConfig.lan(message_cache_ttl=2.0)) as (a, b):
+        async with left_behind(a, b, monkeypatch):
+            await asyncio.sleep(10.0)
+        await asyncio.sleep(65.0)
+        assert (a.health().reasons, a.stats()["members_behind"]) == ((), 0)
+
+
+@pytest.mark.parametrize("packet_engine", ["auto"], indirect=True)
+@virtual
+async def test_member_that_lagged_twice_is_not_reported_while_it_keeps_up(pki, monkeypatch):
+    async with cluster(pki, "ab", PlumtreeConfig.lan(message_cache_ttl=2.0)) as (a, b):
+        for is_reinstated in (True, False):
+            async with left_behind(a, b, monkeypatch):
+                pass
+            async with publishing(a):
+                await until(lambda: not any("no longer waits" in r for r in a.health().reasons))
+            assert (a.stats()["members_behind"] == 0) == is_reinstated
+
+
 async def test_lagging_member_no_longer_degrades_health_once_it_is_dead(
     node_with_emit, monkeypatch
 ):
