@@ -45,9 +45,20 @@ class GroupArrivals:
     def is_receiving(self, stream: Process, seq: int) -> bool:
         """See `Arrivals`."""
         return any(
-            each.is_incomplete and self._awaits_chunks(stream, each.first, False)
+            each.is_incomplete
+            and self._awaits_chunks(stream, each.first, False)
+            and not self._is_fetchable(each)
             for each in self._up_to(stream, seq)
         )
+
+    def in_transit(self) -> list[InTransit]:
+        """Return the messages in transit, with `is_fetchable` set."""
+        return [each._replace(is_fetchable=self._is_fetchable(each)) for each in self._in_transit()]
+
+    def _is_fetchable(self, message: InTransit) -> bool:
+        if not (message.is_incomplete and self._is_live(message.stream)):
+            return False
+        return self._streams.retained(message.stream).covers(message.first, message.first)
 
     def _up_to(self, stream: Process, seq: int) -> list[InTransit]:
         return [each for each in self._in_transit() if each.stream == stream and each.first <= seq]

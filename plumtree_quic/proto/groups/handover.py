@@ -156,7 +156,8 @@ class Handover:
         return count + sum(
             each.message_count
             for each in in_transit
-            if all(peer.has_missed(each.stream, each.first) for peer in staying)
+            if not (staying and each.is_fetchable)
+            and all(peer.has_missed(each.stream, each.first) for peer in staying)
             and not self._is_kept(each.stream)
         )
 

@@ -41,12 +41,16 @@ class IsKept(Protocol):
 
 
 class InTransit(NamedTuple):
-    """Messages that have begun to arrive, but are not in the backlog yet."""
+    """Messages that have begun to arrive, but are not in the backlog yet.
+
+    `is_fetchable` means that they are a large message that a joining replica fetches itself.
+    """
 
     stream: Process
     first: int
     message_count: int
     is_incomplete: bool = False
+    is_fetchable: bool = False
 
 
 class Arrivals(Protocol):
@@ -62,4 +66,4 @@ class Arrivals(Protocol):
         """Return the first message up to `seq` that waits for chunks, its key, disk or turn."""
 
     def is_receiving(self, stream: Process, seq: int) -> bool:
-        """Whether the chunks of a large message up to `seq` are still arriving."""
+        """Whether a large message up to `seq` is still arriving, and is not fetchable."""

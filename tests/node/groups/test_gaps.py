@@ -74,31 +74,34 @@ async def test_leaving_replica_hands_over_the_messages_behind_a_gap(cause, durab
         assert shop.losses["group_dropped_abandoned"] == (cause == "chunks")
 
 
+@pytest.mark.parametrize("has_start_expired", [False, True])
 @virtual
-async def test_new_replica_works_but_is_not_ready_while_a_large_message_keeps_arriving():
-    async with cluster(1, config=LARGE) as net:
+async def test_rolling_update_during_a_slow_large_message_loses_nothing(has_start_expired):
+    ttl_s = 10 if has_start_expired else 120
+    config = PlumtreeConfig.lan(max_message_size=4 << 20, message_cache_ttl=ttl_s)
+    async with cluster(1, config=config) as net:
         shop = Shop(net, durable=False)
         await shop.open(store=None)
         (old,) = await shop.add(1)
         await shop.publish(1, interval_s=1)
         world = asyncio.get_running_loop().world
-        world.conditions = attrs.evolve(world.conditions, bandwidth=100_000)
+        world.conditions = attrs.evolve(world.conditions, bandwidth=50_000)
         world.apply_faults()
         shop.sent += 1
         payload = b"1 " + Random(1).randbytes(2_500_000)
         sending = asyncio.create_task(shop.web.broadcast(payload, "orders"))
-        await asyncio.sleep(5)
+        await asyncio.sleep(15)
         starting = asyncio.create_task(shop.add(1))
         await asyncio.sleep(1)
         await shop.publish(KEYS, node=net[0])
-        await asyncio.sleep(8)
-        assert (shop.missing, starting.done()) == ([1], False)
+        await asyncio.sleep(12)
+        # The new replica works in either case, but the old one must stay if only it can get it all.
+        assert (shop.missing, starting.done()) == ([1], not has_start_expired)
         await starting
-        await sending
         await shop.stop(old)
-        await asyncio.sleep(5)
-        assert (shop.missing, shop.repeats, shop.losses["group_dropped_abandoned"]) == ([], 0, 0)
-        assert shop.replicas[0].group.subscription.gaps == 0
+        await sending
+        await asyncio.sleep(60)
+        assert (shop.missing, shop.repeats, +shop.losses) == ([], 0, {})
 
 
 @virtual

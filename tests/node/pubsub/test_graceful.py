@@ -194,6 +194,30 @@ async def test_restart_while_a_key_is_on_its_way_loses_nothing(has_store, is_ite
         assert (reader.received, reader.alarms) == (expected, [])
 
 
+@virtual
+async def test_overdue_key_does_not_end_the_wait_for_a_later_key_of_its_publisher():
+    async with cluster(1, config=CONFIG, policy=POLICY) as net:
+        store = MemoryStore()
+        received = []
+
+        async def start():
+            node = net.node("r", store=store)
+            node.subscriber("pay.*", lambda message: received.append(message.payload))
+            await node.start()
+            await asyncio.sleep(3)
+            return node
+
+        reader = await start()
+        drop_keys(reader)
+        await net[0].broadcast(b"overdue", "pay.eu")
+        await asyncio.sleep(15)
+        await net[0].broadcast(b"fresh", "pay.us")
+        await reader.leave()
+        await reader.shutdown()
+        await start()
+        assert b"fresh" in received
+
+
 @readers
 @pytest.mark.parametrize("cause", ["key is overdue", "partition", "no leave"])
 @virtual
