@@ -131,9 +131,10 @@ async def test_replica_that_cannot_get_the_key_of_a_forwarded_message_works_on_o
         await shop.add(1)
         shop.before_call = lambda _, message: asyncio.sleep(30 * (message.topic == "pay.new"))
         await shop.publish(1, topic="pay.new", interval_s=0.5)
-        starting = asyncio.create_task(shop.add(1))
-        await asyncio.sleep(0.2)
-        drop_keys(shop.replicas[-1].node)
+        with net.delay(0.2):
+            starting = asyncio.create_task(shop.add(1))
+            await asyncio.sleep(0.2)
+            drop_keys(shop.replicas[-1].node)
         await shop.publish(KEYS, topic="orders", node=net[0])
         await asyncio.sleep(12)
         assert (shop.missing, starting.done()) == ([0], True)
