@@ -132,6 +132,9 @@ class Host:
         held = (each.first for each in self.held_back.values() if each.stream == stream)
         return min((first for first in held if first <= seq), default=None)
 
+    def incomplete(self):
+        return []
+
     def is_missing(self, stream, seq):
         return False
 

@@ -33,14 +33,19 @@ class GroupArrivals:
         """See `Arrivals`."""
         if self._streams.is_uncommitted(stream, (1, seq)):
             return 1
+        awaited = filter(self._is_awaited, self._up_to(stream, seq))
+        return min((each.first for each in awaited), default=None)
+
+    def incomplete(self) -> Sequence[tuple[Process, int]]:
+        """See `Arrivals`."""
+        large = (each for each in self._in_transit() if each.is_incomplete)
+        return [(each.stream, each.first) for each in filter(self._is_awaited, large)]
+
+    def _is_awaited(self, message: InTransit) -> bool:
         # Once its publisher is gone, an incomplete message may never complete.
-        is_live = self._is_live(stream)
-        awaited = (
-            each.first
-            for each in self._up_to(stream, seq)
-            if not each.is_incomplete or self._awaits_chunks(stream, each.first, is_live)
+        return not message.is_incomplete or self._awaits_chunks(
+            message.stream, message.first, self._is_live(message.stream)
         )
-        return min(awaited, default=None)
 
     def is_receiving(self, stream: Process, seq: int) -> bool:
         """See `Arrivals`."""

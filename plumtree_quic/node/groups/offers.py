@@ -47,6 +47,7 @@ class Offers:
     _answers: Answers
     _parcels: Parcels
     _wake: Callable[[], None]
+    _keep_order: Callable[[float], None]
     publishers: set[MemberKey] = attrs.field(factory=set)
     _buckets: dict[NodeId, TokenBucket] = attrs.field(factory=dict)
     _named: dict[MemberKey, int] = attrs.field(factory=dict)  # the epoch of each named keeper
@@ -73,7 +74,10 @@ class Offers:
         offer = self._authorize(keeper, offer, is_named=is_named)
         took_bundles = self._answers.apply(keeper, offer, now) or not offer.bundles
         if offer.bundles and took_bundles:
+            # Before, to hold back these bundles, and after, to release what they make complete.
+            self._keep_order(now)
             took_bundles = self._receive(keeper, offer, now, is_named=is_named)
+            self._keep_order(now)
         for question in offer.questions:
             state = self._replica.backlog.streams.get(question.stream)
             if state is not None and member is not None:

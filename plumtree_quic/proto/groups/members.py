@@ -65,5 +65,8 @@ class Arrivals(Protocol):
     def first_in_transit(self, stream: Process, seq: int) -> int | None:
         """Return the first message up to `seq` that waits for chunks, its key, disk or turn."""
 
+    def incomplete(self) -> Sequence[tuple[Process, int]]:
+        """Return the first number of each large message whose other chunks are still expected."""
+
     def is_receiving(self, stream: Process, seq: int) -> bool:
         """Whether a large message up to `seq` is still arriving, and is not fetchable."""

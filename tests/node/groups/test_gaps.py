@@ -104,6 +104,27 @@ async def test_rolling_update_during_a_slow_large_message_loses_nothing(has_star
         assert (shop.missing, shop.repeats, +shop.losses) == ([], 0, {})
 
 
+@pytest.mark.parametrize("replica_count", [1, 3])
+@virtual
+async def test_offered_messages_do_not_overtake_a_large_one_that_is_being_sent(replica_count):
+    async with cluster(1, config=LARGE) as net:
+        shop = Shop(net)
+        await shop.open()
+        await shop.add(replica_count)
+        await shop.publish(1, interval_s=1)
+        world = asyncio.get_running_loop().world
+        world.conditions = attrs.evolve(world.conditions, bandwidth=300_000)
+        world.apply_faults()
+        shop.sent += 1
+        payload = b"1 " + Random(1).randbytes(2_000_000)
+        sending = asyncio.create_task(shop.web.broadcast(payload, "orders"))
+        await asyncio.sleep(0.5)
+        await shop.publish(2 * KEYS, interval_s=0.1)
+        await sending
+        await asyncio.sleep(20)
+        assert (shop.missing, shop.repeats, shop.is_ordered) == ([], 0, True)
+
+
 @virtual
 async def test_lost_key_does_not_delay_the_recovery_of_other_publishers(private):  # noqa: F811
     async with cluster(1, policy=private) as net:
