@@ -11,6 +11,8 @@ from tests.soak.system.history import (
     Blackout,
     Call,
     Confirmation,
+    Event,
+    HealthSample,
     History,
     MapWrite,
     Partition,
@@ -54,6 +56,7 @@ class Story:
         self["worker#2"].started_at = self["worker#2"].ready_at = ended_at
 
     def end(self, name, at, *, is_graceful, back_at=None):
+        """End a process. With `back_at`, return its successor."""
         if is_graceful:
             self[name].stopping_at = at
             self[name].closed_at = at + 0.5
@@ -61,6 +64,7 @@ class Story:
             self[name].crashed_at = at
         if back_at is not None:
             self.history.processes.append(Process(name, started_at=back_at, ready_at=back_at))
+        return self.history.processes[-1]
 
     def give(self, identity, held, message_id):
         """Let a node hold the "key" or the "plaintext" of a message."""
@@ -72,7 +76,7 @@ class Story:
 
     @property
     def violated(self):
-        return [invariant for invariant, _ in checks.violations(self.history)]
+        return [invariant for invariant, _ in checks.judge(self.history).violations]
 
 
 @pytest.fixture
@@ -83,9 +87,9 @@ def group():
 def test_report_does_not_excuse_a_loss_in_a_graceful_run(group):
     sent = group.publish(1.0)
     group["worker#1"].losses.append((2.0, "group_dropped_abandoned", 1))
-    assert group.violated == ["no loss"]
+    assert group.violated == ["no loss", "reports are true"]
     group.call("worker#1", sent, 2.0)
-    assert group.violated == []
+    assert group.violated == ["reports are true"]
 
 
 @pytest.mark.parametrize("outcome", ["failed", "refused", "cancelled"])
@@ -126,10 +130,10 @@ def test_report_needs_the_right_count_time_and_reason(group, loss, unreported):
     group["worker#1"].stopping_at = 2.0
     group["worker#2"].stopping_at = 2.0
     group["worker#1"].losses.append(loss)
-    assert group.violated == ["losses are reported"] * unreported
+    assert group.violated.count("losses are reported") == unreported
 
 
-@pytest.mark.parametrize(("crashes", "violated"), [(2, ["no loss"]), (3, [])])
+@pytest.mark.parametrize(("crashes", "violated"), [(2, ["no loss", "reports are true"]), (3, [])])
 def test_poison_takes_three_failures(crashes, violated):
     story = Story("groups", *(f"worker#{number}" for number in range(4)))
     sent = story.publish(1.0)
@@ -148,8 +152,9 @@ def test_only_a_long_outage_loses_messages_and_its_own_node_must_report_it():
     story.partition("reader-1", 10.0, 200.0)
     story["api-2"].losses.append((210.0, "tree_ids_lost", 1))
     story["reader-1"].gaps.append(Gap(sent.id.origin, 1, 2, 9))
-    assert story.violated == ["losses are reported"]
-    story["reader-1"].gaps.append(Gap(sent.id.origin, 1, 1, 1))
+    assert story.violated == ["losses are reported", "reports are true", "reports are true"]
+    story["api-2"].losses.clear()
+    story["reader-1"].gaps = [Gap(sent.id.origin, 1, 1, 1)]
     assert story.violated == []
 
 
@@ -220,15 +225,31 @@ def test_fifo_order_holds_across_a_restart_of_the_publisher(name):
     assert story.violated == ["FIFO order"]
 
 
-def test_reader_gets_a_message_again_only_after_a_restart_without_an_ack():
+@pytest.mark.parametrize(
+    ("ended_at", "is_graceful", "violated"),
+    [
+        (10.5, True, []),
+        (12.0, True, ["no duplicates"]),
+        (12.0, False, []),
+        (16.0, False, ["no duplicates"]),
+    ],
+)
+def test_reader_repeats_only_the_last_messages_before_a_restart(ended_at, is_graceful, violated):
+    story = Story("", "reader-1")
+    sent = story.publish(9.0)
+    story.call("reader-1", sent, 9.0)
+    second = story.call("reader-1", sent, 21.0)
+    assert story.violated == ["no duplicates"]
+    second.process = story.end("reader-1", ended_at, is_graceful=is_graceful, back_at=20.0)
+    assert story.violated == violated
+
+
+def test_acknowledged_message_never_returns():
     story = Story("acks", "reader-1")
     sent = story.publish(1.0)
-    first = story.call("reader-1", sent, 1.0)
+    story.call("reader-1", sent, 1.0, acked_at=2.0)
     second = story.call("reader-1", sent, 9.0)
-    assert story.violated == ["no duplicates"]
-    second.process = Process("reader-1", started_at=8.0)
-    assert story.violated == []
-    first.acked_at = 2.0
+    second.process = story.end("reader-1", 2.1, is_graceful=False, back_at=8.0)
     assert story.violated == ["acks last"]
 
 
@@ -302,29 +323,31 @@ def test_private_map_entry_is_held_only_after_its_author_admits_the_reader(
 @pytest.mark.parametrize(("caller", "violated"), [("api-1", ["RPC fails over"]), ("api-2", [])])
 def test_request_may_fail_only_across_sites(caller, violated):
     story = Story("sites rpc", "worker#1")
-    story.history.requests.append(Request(0, story[caller], 5.0, "never ran"))
+    story.history.requests.append(Request(0, story[caller], 5.0, "never ran", ended_at=6.0))
     assert story.violated == violated
 
 
-@pytest.mark.parametrize(("at", "violated"), [(4.0, []), (6.0, ["key order"])])
+@pytest.mark.parametrize(("at", "violated"), [(3.0, []), (6.0, ["key order"])])
 def test_hub_excuses_key_order_only_while_fifo_waits_after_a_start(at, violated):
     story = Story("sites groups keys fifo", "worker#1")
+    story.call("worker#1", story.publish(0.0), 0.0)
     story.call("worker#1", story.publish(at), 12.0)
     story.call("worker#1", story.publish(at + 1.0, "api-2"), 10.0)
     assert story.violated == violated
 
 
-@pytest.mark.parametrize(("is_private", "violated"), [(True, []), (False, ["key order"])])
-def test_fifo_may_hold_a_publisher_back_while_it_waits_for_a_lost_key(is_private, violated):
-    story = Story("groups keys fifo private", "worker#1")
-    lost = story.publish(1.0)
-    story.end("api-1", 1.0, is_graceful=False, back_at=2.0)
-    story.processes["api-1"] = story.history.processes[-1]
-    if is_private:
-        story.history.audiences[lost.id] = frozenset()
+@pytest.mark.parametrize(("is_lost", "violated"), [(True, []), (False, ["key order"])])
+def test_fifo_may_hold_a_publisher_back_while_it_waits_for_a_lost_message(is_lost, violated):
+    story = Story("groups keys fifo", "worker#1")
+    first = story.publish(1.0)
+    if not is_lost:
+        story["worker#1"].arrivals[first.number] = 1.0
+        story.call("worker#1", first, 1.0)
+    story.processes["api-1"] = story.end("api-1", 1.0, is_graceful=False, back_at=2.0)
+    story.call("worker#1", story.publish(3.0), 3.0)
     story.call("worker#1", story.publish(50.0), 62.0)
     story.call("worker#1", story.publish(51.0, "api-2"), 60.0)
-    assert [each for each, _ in checks.check_key_order(story.history)] == violated
+    assert story.violated == violated
 
 
 @pytest.mark.parametrize(
@@ -338,8 +361,142 @@ def test_fifo_may_hold_a_publisher_back_while_it_waits_for_a_lost_key(is_private
     ],
 )
 def test_requests(group, outcome, runs, violated):
-    group.history.requests.append(Request(0, group["api-1"], 5.0, outcome, runs=runs))
+    group.history.requests.append(Request(0, group["api-1"], 5.0, outcome, runs=runs, ended_at=6.0))
     assert group.violated == violated
+
+
+@pytest.mark.parametrize(
+    ("name", "violated"),
+    [
+        ("api-1", []),
+        ("worker#1", []),
+        ("worker#2", ["RPC fails over"]),
+        ("api-2", ["RPC fails over"]),
+    ],
+)
+def test_only_a_fault_of_the_caller_or_its_server_excuses_a_request(group, name, violated):
+    request = Request(0, group["api-1"], 5.0, ended_at=15.0, servers=["worker#1"])
+    group.history.requests.append(request)
+    group.partition(name, 4.0, 20.0)
+    assert group.violated == violated
+
+
+# --- reports, waits and health --------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", ["reader-1", "api-2"])
+@pytest.mark.parametrize("reason", ["tree_ids_missed", "chunks_dropped_past", "gate_refused"])
+def test_restart_excuses_no_report(name, reason):
+    story = Story("", "reader-1")
+    story.call("reader-1", story.publish(1.0), 1.0)
+    story.end(name, 1.0, is_graceful=True, back_at=3.0).losses.append((4.0, reason, 1))
+    assert story.violated == ["reports are true"]
+
+
+@pytest.mark.parametrize(
+    ("counts", "violated"), [([1], []), ([2], ["reports are true"]), ([1, 1], ["reports are true"])]
+)
+def test_lost_message_is_reported_once(counts, violated):
+    story = Story("", "reader-1")
+    story.publish(11.0)
+    story.partition("reader-1", 10.0, 200.0)
+    story["reader-1"].losses += [(300.0, "tree_ids_missed", count) for count in counts]
+    assert story.violated == violated
+
+
+def test_running_node_must_count_what_on_gap_announces():
+    story = Story("fifo", "reader-2")
+    story.publish(11.0)
+    story.partition("reader-2", 10.0, 200.0)
+    story["reader-2"].on_gap_times.append(201.0)
+    assert story.violated == ["losses are reported"]
+
+
+def test_retry_that_a_stop_cuts_short_must_be_reported():
+    story = Story("retries", "reader-2")
+    story.call("reader-2", story.publish(1.0, failures=ALWAYS), 1.0, "failed")
+    story.end("reader-2", 2.1, is_graceful=True, back_at=3.0)
+    assert story.violated == ["losses are reported"]
+    story["reader-2"].losses.append((2.5, "messages_abandoned", 1))
+    assert story.violated == []
+
+
+@pytest.mark.parametrize("name", ["worker#1", "reader-1"])
+@pytest.mark.parametrize(("wait_s", "violated"), [(15.0, []), (15.1, ["waits are bounded"])])
+def test_message_starts_within_15_s(name, wait_s, violated):
+    story = Story("", name)
+    story.call(name, story.publish(1.0), 1.0 + wait_s)
+    assert story.violated == violated
+
+
+@pytest.mark.parametrize(
+    ("name", "wait_s", "violated"),
+    [
+        ("worker#2", 45.0, []),
+        ("worker#2", 45.1, ["waits are bounded"]),
+        ("api-2", 20.0, ["waits are bounded"]),
+    ],
+)
+def test_crash_extends_the_wait_only_of_those_it_touched(group, name, wait_s, violated):
+    group.call("worker#1", group.publish(1.0), 1.0 + wait_s)
+    group.end(name, 1.0, is_graceful=False)
+    assert group.violated == violated
+
+
+@pytest.mark.parametrize(
+    ("features", "running", "violated"),
+    [("", 1, ["waits are bounded"]), ("", 2, []), ("keys", 1, [])],
+)
+def test_message_may_wait_for_a_slot_or_its_key(features, running, violated):
+    story = Story(f"groups {features}", "worker#1")
+    for _ in range(running):
+        story.call("worker#1", story.publish(1.0), 1.0).ended_at = 100.0
+    story.call("worker#1", story.publish(2.0), 101.0)
+    assert story.violated == violated
+
+
+@pytest.mark.parametrize(
+    ("publisher", "violated"), [("api-1", []), ("api-2", ["waits are bounded"])]
+)
+def test_gap_delays_only_its_own_publisher(publisher, violated):
+    story = Story("groups fifo", "worker#1")
+    story.publish(1.0)
+    story.processes["api-1"] = story.end("api-1", 1.0, is_graceful=False, back_at=2.0)
+    story.call("worker#1", story.publish(3.0, publisher), 120.0)
+    assert story.violated == violated
+
+
+@pytest.mark.parametrize(("ready_at", "violated"), [(15.0, []), (16.0, ["waits are bounded"])])
+def test_node_is_ready_within_15_s(group, ready_at, violated):
+    group["worker#2"].ready_at = ready_at
+    assert group.violated == violated
+
+
+@pytest.mark.parametrize(
+    ("name", "denied_until", "violated"),
+    [
+        ("reader-1", 200.0, []),
+        ("reader-1", 50.0, ["health returns"]),
+        ("api-1", 200.0, ["health returns"]),
+    ],
+)
+def test_health_returns_unless_its_cause_remains(name, denied_until, violated):
+    story = Story("policies", "reader-1")
+    story.history.health.append(HealthSample(story[name], 100.0, ("no key for 'orders.eu'",)))
+    denial = Event("denial", ["reader-1"], 0.0, denied_until)
+    story.history.denials["reader-1", "orders.eu"].append(denial)
+    assert story.violated == violated
+
+
+def test_uses_are_counted_and_a_graceful_plan_allows_none_for_a_fault(group):
+    sent = group.publish(1.0)
+    group.call("worker#1", sent, 1.0)
+    group.call("worker#2", sent, 9.0)
+    group.end("worker#1", 2.1, is_graceful=False)
+    assert checks.judge(group.history).exemptions == {("result_lost_with_replica", "crash"): 1}
+    assert group.violated == []
+    group.history.plan = attrs.evolve(group.history.plan, is_graceful=True)
+    assert group.violated == ["once in a group"]
 
 
 # --- durable groups -------------------------------------------------------------------------------
@@ -365,7 +522,7 @@ def test_message_that_expires_in_a_blackout_is_reported_by_its_own_keeper():
     story.black_out(10.0, 200.0)
     assert story.violated == ["losses are reported"]
     story["api-2"].losses.append((126.0, "kept_expired", 1))
-    assert story.violated == ["losses are reported", "no false reports"]
+    assert story.violated == ["losses are reported", "reports are true"]
     story["api-1"].losses.append(story["api-2"].losses.pop())
     assert story.violated == []
 
@@ -398,10 +555,10 @@ def test_blackout_without_a_loss_reports_none(reporter, reason):
     story.call("worker#2", story.publish(5.0), 21.0)
     story.black_out(10.0, 20.0)
     story[reporter].losses.append((11.0, reason, 1))
-    assert story.violated == ["no false reports"]
+    assert story.violated == ["reports are true"]
 
 
-@pytest.mark.parametrize(("back_at", "violated"), [(8.0, ["no false reports"]), (12.0, [])])
+@pytest.mark.parametrize(("back_at", "violated"), [(8.0, ["reports are true"]), (12.0, [])])
 def test_last_replica_may_report_a_message_only_while_its_keeper_is_away(back_at, violated):
     story = durable("stores")
     sent = story.publish(5.0)
@@ -438,11 +595,20 @@ def test_record_of_a_call_ends_with_the_last_ledger(features, violated):
     assert story.violated == violated
 
 
-@pytest.mark.parametrize(("started_at", "violated"), [(30.0, []), (20.0, ["replacements work"])])
-def test_replacements_work_once_the_old_replicas_are_declared_failed(started_at, violated):
+@pytest.mark.parametrize(("reasons", "violated"), [((), ["stranded jobs degrade"]), (("...",), [])])
+def test_keeper_is_degraded_while_its_jobs_have_no_replica(reasons, violated):
+    story = durable("stores")
+    story.call("worker#2", story.publish(11.0), 41.0)
+    story.black_out(10.0, 40.0)
+    story.history.health.append(HealthSample(story["api-1"], 39.0, reasons, is_final=False))
+    assert story.violated == violated
+
+
+@pytest.mark.parametrize(("ready_at", "violated"), [(55.0, []), (56.0, ["waits are bounded"])])
+def test_replacements_work_once_the_old_replicas_are_declared_failed(ready_at, violated):
     story = durable()
-    story.black_out(10.0, 60.0, is_graceful=False)
-    story["worker#2"].started_at = started_at
+    story.black_out(10.0, ready_at, is_graceful=False)
+    story["worker#2"].started_at = 11.0
     assert story.violated == violated
 
 
@@ -504,8 +670,9 @@ def test_crash_loses_the_messages_that_the_last_shutdown_left_in_the_store(has_c
 def test_accepted_by(outcome, was_held, violated):
     story = durable("receipts")
     sent = story.publish(1.0)
-    story.call("worker#2", sent, 21.0)
+    call = story.call("worker#2", sent, 2.0)
     story.history.confirmations.append(Confirmation(sent, 10.0, outcome, was_held))
     assert story.violated == violated
     story.black_out(1.0, 20.0)
+    call.started_at = 21.0
     assert story.violated == ([] if was_held else violated)

@@ -1,7 +1,8 @@
 """Runs real nodes in virtual time, with a different combination of features and faults per seed.
 
-Every accepted message must be handled, dead-lettered or reported as lost, and a graceful run must
-lose, repeat and reorder nothing. A failing seed prints its timeline and the command to replay it.
+Every accepted message must be handled, dead-lettered or reported as lost, and routine operations
+must lose, repeat and report nothing. A failing seed prints its timeline and the command to replay
+it. The run ends with the number of times that each exemption was used.
 """
 
 import argparse
@@ -12,8 +13,8 @@ from collections import Counter, defaultdict
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
-from tests.soak.system import idle
-from tests.soak.system.plan import FEATURES, make_plan
+from tests.soak.system import exemptions, idle
+from tests.soak.system.plan import FAULTS, FEATURES, make_plan, with_needs
 from tests.soak.system.run import run
 from tests.soak.system.scenarios import SCENARIOS
 
@@ -40,10 +41,16 @@ def parse_arguments(arguments):
     add("--jobs", type=int, default=2, help="processes (default: 2)")
     add("--with", dest="forced", help="add a feature to every seed", **features)
     add("--without", help="do not select a feature", **features)
+    add("--graceful", action="store_true", help="only routine operations, and no faults")
     add("--verbose", action="store_true", help="print every timeline, violation and log line")
     add("--idle", type=int, metavar="COPIES", help="measure an idle map's traffic instead")
     add("--writers", type=int, default=2, help="with --idle (default: 2)")
-    return parser.parse_args(arguments)
+    options = parser.parse_args(arguments)
+    if options.graceful and options.scenario:
+        parser.error("--graceful selects random plans, so it cannot be used with a scenario")
+    if options.graceful and (faults := with_needs(options.forced).intersection(FAULTS)):
+        parser.error(f"--graceful excludes {', '.join(sorted(faults))}")
+    return options
 
 
 def run_seed(options, seed):
@@ -55,7 +62,8 @@ def run_seed(options, seed):
             scenario = SCENARIOS[options.scenario]
             outcome = run(scenario.plan(seed, options.forced), scenario.script)
         else:
-            outcome = run(make_plan(seed, options.forced, options.without))
+            plan = make_plan(seed, options.forced, options.without, is_graceful=options.graceful)
+            outcome = run(plan)
     finally:
         logging.disable(logging.NOTSET)
     return outcome, time.process_time() - started_at
@@ -72,6 +80,7 @@ def run_seeds(options, seeds):
 
 def replay_command(options, seed):
     words = ["scripts/soak system", options.scenario, f"--seed {seed}"]
+    words += ["--graceful"] if options.graceful else []
     words += [f"--with {name}" for name in options.forced]
     words += [f"--without {name}" for name in options.without]
     return " ".join(filter(None, words))
@@ -89,6 +98,16 @@ def describe(outcome, max_examples):
     return "\n".join(lines)
 
 
+def describe_exemptions(uses):
+    """Return a line for each exemption, with its uses by the kind of event."""
+    lines = ["uses of exemptions:"]
+    for name in exemptions.NAMES:
+        kinds = {kind: count for (each, kind), count in sorted(uses.items()) if each == name}
+        details = ", ".join(f"{kind}: {count}" for kind, count in kinds.items())
+        lines.append(f"  {sum(kinds.values()):6}  {name:32}{details}".rstrip())
+    return "\n".join(lines)
+
+
 def main(arguments=None):
     options = parse_arguments(arguments)
     if options.idle:
@@ -96,7 +115,10 @@ def main(arguments=None):
     first = options.seed or 0
     count = options.seeds or (DEFAULT_SEEDS if options.seed is None else 1)
     seeds = range(first, first + count)
-    failed, totals, total_cpu_s = [], Counter(), 0.0
+    failed = []
+    totals = Counter()
+    uses = Counter()
+    total_cpu_s = 0.0
     for outcome, cpu_s in run_seeds(options, seeds):
         seed = outcome.plan.seed
         verdict = "FAILED" if outcome.violations else "ok"
@@ -107,8 +129,10 @@ def main(arguments=None):
             print(f"  replay: {replay_command(options, seed)}")
             failed.append(seed)
         sys.stdout.flush()
-        totals += outcome.counts
+        totals.update(outcome.counts)
+        uses.update(outcome.exemptions)
         total_cpu_s += cpu_s
+    print(describe_exemptions(uses))
     print(", ".join(f"{name}: {total}" for name, total in sorted(totals.items())))
     print(f"{total_cpu_s / count:.1f} CPU seconds per seed")
     print(f"{len(failed)} of {count} seeds failed", *failed)

@@ -101,6 +101,7 @@ class Blackouts:
 
     async def end(self, blackout):
         """Start new replicas, and wait until they are ready."""
+        self._deployment.sample_health(is_final=False)
         await self._add_replicas()
         blackout.ended_at = self._deployment.now()
         self._deployment.log("the blackout has ended")

@@ -12,14 +12,15 @@ from plumtree_quic import Delegate, MemberState, MemoryStore, Node, Policy, Quic
 from tests.rigs import inside
 from tests.rigs.topology import allow_if
 from tests.soak.system.disk import Disk
-from tests.soak.system.history import WITNESS, Partition, Process
+from tests.soak.system.history import REJOIN_S, WITNESS, HealthSample, Partition, Process
 from tests.soak.system.pauses import Pauses, owned_by
 from tests.soak.system.policies import Policies
 from tests.soak.system.renewal import Renewal
 from tests.soak.system.sites import HUB, has_path
 
-READY_TIMEOUT_S = 300.0
+READY_TIMEOUT_S = 300.0  # only ends the run; waits.py has the limit
 POLL_INTERVAL_S = 0.05
+REJOIN_POLL_S = 0.25
 
 
 class Recorder(Delegate):
@@ -55,8 +56,9 @@ class Deployment:
     Attributes:
         has_started: whether the initial nodes are ready.
         nodes: the node of each process that has not ended.
-        before_start, after_start, before_crash, before_end: functions to call with a process and
-            its node. The last are also called for the nodes that outlive the run.
+        patches: undone when the run ends.
+        before_start, after_start, before_stop, before_crash, before_end: functions to call with a
+            process and its node. The last are also called for the nodes that outlive the run.
     """
 
     def __init__(self, history, trace, net, directory):
@@ -71,6 +73,7 @@ class Deployment:
         self.stores = {}
         self.before_start = []
         self.after_start = []
+        self.before_stop = []
         self.before_crash = []
         self.before_end = []
         self._loop = asyncio.get_running_loop()
@@ -78,10 +81,10 @@ class Deployment:
         self._replica_numbers = itertools.count(1)
         self._tasks = []
         self._waiters = []
-        self._patches = contextlib.ExitStack()
+        self.patches = contextlib.ExitStack()
         self.pauses = Pauses()
         if self.plan.features & {"pauses", "relapses"}:
-            self._patches.enter_context(self.pauses.installed())
+            self.patches.enter_context(self.pauses.installed())
             self.after_start.append(self.pauses.add)
         self.renewal = Renewal(self) if "renewal" in self.plan else None
         if self.plan.has_hub:
@@ -171,7 +174,7 @@ class Deployment:
             if process.identity in self.history.revoked:
                 return process
             if self.now() > process.started_at + READY_TIMEOUT_S:
-                self.history.violations.append(("ready", f"{name}: {node.readiness()}"))
+                self.log(f"{name} is still not ready: {node.readiness()}")
                 return process
             await asyncio.sleep(POLL_INTERVAL_S)
         if process in self.nodes:
@@ -212,13 +215,14 @@ class Deployment:
 
     def _has_joined(self, node):
         # A node that is cut off becomes ready on its own, but its messages would reach nobody.
-        alive = (each.node_id.name for each in node.members() if each.state is MemberState.ALIVE)
-        return not node.readiness() and (node.id.name in (HUB, WITNESS) or WITNESS in alive)
+        return not node.readiness() and (node.id.name in (HUB, WITNESS) or WITNESS in _alive(node))
 
     async def stop(self, process, drained_s=None):
         """Stop a node gracefully, after it has been drained for `drained_s` if that is given."""
         node = self.nodes[process]
         process.stopping_at = self.now()
+        for prepare in self.before_stop:
+            prepare(process, node)
         await self.until_resumed(process)  # the signal waits too
         if process.role == "worker":
             self.announce("hand-over", process)
@@ -258,6 +262,12 @@ class Deployment:
         for process in self.nodes:
             self._inspect(process)
 
+    def sample_health(self, *, is_final):
+        for process, node in self.nodes.items():
+            if process.is_serving and process.role != "spy":
+                sample = HealthSample(process, self.now(), node.health().reasons, is_final)
+                self.history.health.append(sample)
+
     def _inspect(self, process):
         for inspect in self.before_end:
             inspect(process, self.nodes[process])
@@ -275,18 +285,37 @@ class Deployment:
         self.log(f"{' and '.join(names)} cut off")
         with self.net.partition(*names):
             yield
-        partition.healed_at = self.now()
+        self._heal(partition)
         self.log(f"{' and '.join(names)} reconnected")
 
     async def pause(self, process, duration_s):
         """Freeze a process. The checks allow the same consequences as for a partition."""
-        partition = Partition(frozenset([process.name]), self.now())
+        partition = Partition(frozenset([process.name]), self.now(), kind="pause")
         self.history.partitions.append(partition)
         self.history.counts["pauses"] += 1
         self.log(f"{process.name} pauses")
         await self.pauses.pause(process, duration_s)
-        partition.healed_at = self.now()
+        self._heal(partition)
         self.log(f"{process.name} resumes")
+
+    def _heal(self, partition):
+        partition.healed_at = self.now()
+        self.spawn(self._measure_rejoin(partition))
+
+    async def _measure_rejoin(self, partition):
+        while partition.rejoin_s < REJOIN_S and not self._has_rejoined(partition.names):
+            await asyncio.sleep(REJOIN_POLL_S)
+            partition.rejoin_s += REJOIN_POLL_S
+
+    def _has_rejoined(self, names):
+        alive = {
+            process.name: _alive(node)
+            for process, node in self.nodes.items()
+            if process.started_at < self.now() < process.served_until
+            and process.identity not in self.history.revoked
+        }
+        pairs = itertools.product(names & alive.keys(), alive.keys() - names)
+        return all(one in alive[other] and other in alive[one] for one, other in pairs)
 
     def limit_bandwidth(self, bytes_per_s):
         world = self._loop.world
@@ -297,7 +326,7 @@ class Deployment:
         """Stop everything at once, and raise the first exception of a task."""
         for process in self.nodes:
             self.pauses.resume(process)
-        self._patches.close()
+        self.patches.close()
         for task in self._tasks:
             task.cancel()
         nodes = list(self.nodes.values())
@@ -308,3 +337,7 @@ class Deployment:
         for result in await asyncio.gather(*self._tasks, return_exceptions=True):
             if isinstance(result, Exception):
                 raise result
+
+
+def _alive(node):
+    return {each.node_id.name for each in node.members() if each.state is MemberState.ALIVE}

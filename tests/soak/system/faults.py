@@ -14,6 +14,7 @@ from tests.soak.system.policies import CHANGING_READERS, NEW_READER, make_versio
 TARGET_ROLES = ("api", "reader", "worker")
 OUTAGES = ("restart", "restart", "crash", "partition", "pause")
 AIM_TIMEOUT_S = 4.0
+ACK_DELAY_S = 0.025
 # With shutdown_timeout = 10 s, these end between its steps, or after the last.
 LONG_CALLS_S = (5.5, 6.5, 7.5, 8.0, 8.8, 9.5, 12.0)
 
@@ -44,6 +45,12 @@ class Faults:
             faults.append(net.delay(self._latency_s))
         if "bandwidth" in plan:
             self._deployment.limit_bandwidth(BANDWIDTH)
+        # A round trip, and two retransmissions, or a large message ahead on a slow link.
+        self._history.delay_s = (
+            2 * self._latency_s
+            + (6 * self._latency_s + 3 * ACK_DELAY_S if "loss" in plan else 0.0)
+            + (LARGE_BYTES[-1] / BANDWIDTH if "bandwidth" in plan else 0.0)
+        )
         return faults
 
     async def inject(self):
@@ -319,7 +326,7 @@ class Faults:
         rng, revoked = self._rng, self._history.revoked
         await self._wait_for("transit")
         if rng.random() < 0.2:
-            revoked.add(CHANGING_READERS[1])
+            revoked.setdefault(CHANGING_READERS[1], self._deployment.now())
         candidates = [name for name in CHANGING_READERS if name not in revoked]
         eu = [name for name in candidates if rng.random() < 0.7]
         us = [name for name in candidates if rng.random() < 0.7]
@@ -332,7 +339,6 @@ class Faults:
         revoked = sorted(self._history.revoked)
         self._deployment.log(f"new policy: readers {eu} and {us}, revoked {revoked}")
         version = make_version(eu, us, revoked)
-        self._history.ever_denied.update(version.denials())
 
         async def install(name):
             await asyncio.sleep(self._rng.uniform(0.0, duration_s))

@@ -18,6 +18,29 @@ ALWAYS = 1_000  # more failures than there are attempts
 SPREAD_S = 5.0
 # How long after a partition has healed the nodes can still take each other for dead.
 REJOIN_S = 30.0
+# The kinds of `Event` that rule 1 covers. Every other kind is a fault.
+ROUTINE = ("start", "stop", "stop of all replicas", "transit")
+
+
+@attrs.frozen
+class Event:
+    """A fault or a routine operation, with the nodes that it touched and its period."""
+
+    kind: str
+    names: frozenset[str] = attrs.field(converter=frozenset)
+    began_at: float
+    ended_at: float
+
+    @property
+    def is_fault(self):
+        return self.kind not in ROUTINE
+
+    def overlaps(self, first, last):
+        return self.began_at <= last and first <= self.ended_at
+
+    def __str__(self):
+        names = ", ".join(sorted(self.names))
+        return f"{self.kind} ({names}) from {self.began_at:.3f} to {self.ended_at:.3f}"
 
 
 @attrs.define(eq=False)
@@ -32,7 +55,8 @@ class Process:
     closed_at: float = inf
     arrivals: dict[int, float] = attrs.field(factory=dict)  # by message number
     held: set[MessageId] = attrs.field(factory=set)  # what has been in a replica's backlog
-    keyless: set[int] = attrs.field(factory=set)  # the messages that lacked a key when it crashed
+    backlog: set[MessageId] = attrs.field(factory=set)  # a replica's, when it began to stop
+    keyless: set[int] = attrs.field(factory=set)  # the messages that lacked a key when it ended
     losses: list[tuple[float, str, int]] = attrs.field(factory=list)  # time, reason, count
     has_lost_keys: bool = False  # from its store, after it crashed
     gaps: list = attrs.field(factory=list)
@@ -55,6 +79,10 @@ class Process:
     @property
     def ended_at(self):
         return min(self.crashed_at, self.closed_at)
+
+    @property
+    def served_until(self):
+        return min(self.stopping_at, self.ended_at)
 
     @property
     def is_serving(self):
@@ -118,9 +146,13 @@ class Call:
 
 @attrs.define(eq=False)
 class Partition:
+    """A partition or a pause. `rejoin_s` after it has healed, both sides see each other alive."""
+
     names: frozenset[str]
     began_at: float
     healed_at: float = inf
+    rejoin_s: float = 0.0
+    kind: str = "partition"
 
 
 @attrs.define(eq=False)
@@ -129,6 +161,16 @@ class Blackout:
 
     began_at: float
     ended_at: float = inf
+
+
+@attrs.define(eq=False)
+class HealthSample:
+    """The reasons why a process was not healthy. `is_final` once the faults are long over."""
+
+    process: Process
+    at: float
+    reasons: tuple[str, ...]
+    is_final: bool = True
 
 
 @attrs.define(eq=False)
@@ -147,7 +189,11 @@ class Confirmation:
 
 @attrs.define(eq=False)
 class Request:
-    """An RPC. `outcome` is "ok", "wrong reply", "never ran" or "unknown"."""
+    """An RPC. `outcome` is "ok", "wrong reply", "never ran" or "unknown".
+
+    Attributes:
+        servers: the names of the members that it was sent to.
+    """
 
     number: int
     caller: Process
@@ -155,6 +201,8 @@ class Request:
     outcome: str = "unknown"
     error: str = ""
     runs: int = 0
+    ended_at: float = inf
+    servers: list[str] = attrs.field(factory=list)
 
 
 @attrs.define(eq=False)
@@ -167,6 +215,7 @@ class MapWrite:
         granted_at: when the author's identity first admitted each reader. None if public.
         holders: when and where each identity first had it.
         named_authors: the name of each holder, with the name of an author that it recorded.
+        is_lost: whether all writers ended up with an older entry.
     """
 
     map: str
@@ -177,6 +226,7 @@ class MapWrite:
     granted_at: dict[str, float] | None = None
     holders: dict[str, tuple[float, str]] = attrs.field(factory=dict)
     named_authors: set[tuple[str, str | None]] = attrs.field(factory=set)
+    is_lost: bool = False
 
     @property
     def authors(self):
@@ -191,6 +241,8 @@ class History:
     """Everything that the checks look at.
 
     Attributes:
+        unnumbered: the rest of what was broadcast, one per sequence number: dead letters, changes
+            to maps, and the chunks of a large message. Loss reports count those too.
         calls: by consumer and message number, in the order in which they started.
         dead_letters: the error in each dead letter, by consumer and message number.
         audiences: the identities that may read each private message, by its ID.
@@ -199,14 +251,18 @@ class History:
             use. The policy can change between the chunks of a large message.
         key_holders: the identities that were found with each key, and where.
         plaintext_holders: the identities that were given each message, by its ID.
-        denied_until: when a node's own policy last denied it a topic, by name and topic.
-        ever_denied: the names and topics that some version of the policy denies.
+        denials: when some node's policy denied a reader a topic, by name and topic.
+        own_denials: when the reader's own policy did.
+        revoked: when each revoked identity was first listed in a policy.
+        restores: when a node started with an old file of a map.
+        delay_s: the longest that the network delays a small frame, if no node is cut off.
         violations: those that the run noticed itself, as (invariant, description).
     """
 
     plan: Plan
     processes: list[Process] = attrs.field(factory=list)
     sent: list[Sent] = attrs.field(factory=list)
+    unnumbered: list[Sent] = attrs.field(factory=list)
     calls: dict[str, dict[int, list[Call]]] = attrs.field(
         factory=lambda: defaultdict(lambda: defaultdict(list))
     )
@@ -221,9 +277,12 @@ class History:
     keys: dict[MessageId, dict[KeyRef, set]] = attrs.field(factory=lambda: defaultdict(dict))
     key_holders: dict[KeyRef, dict[str, str]] = attrs.field(factory=lambda: defaultdict(dict))
     plaintext_holders: dict[MessageId, set[str]] = attrs.field(factory=lambda: defaultdict(set))
-    denied_until: dict[tuple[str, str], float] = attrs.field(factory=dict)
-    ever_denied: set[tuple[str, str]] = attrs.field(factory=set)
-    revoked: set[str] = attrs.field(factory=set)
+    denials: dict[tuple[str, str], list[Event]] = attrs.field(factory=lambda: defaultdict(list))
+    own_denials: dict[tuple[str, str], list[Event]] = attrs.field(factory=lambda: defaultdict(list))
+    revoked: dict[str, float] = attrs.field(factory=dict)
+    restores: list[Event] = attrs.field(factory=list)
+    health: list[HealthSample] = attrs.field(factory=list)
+    delay_s: float = 0.0
     violations: list[tuple[str, str]] = attrs.field(factory=list)
     timeline: list[tuple[float, str]] = attrs.field(factory=list)
     counts: Counter = attrs.field(factory=Counter)

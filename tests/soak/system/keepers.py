@@ -9,7 +9,8 @@ from math import inf
 import attrs
 
 from plumtree_quic.proto.keepers.kept_group import CALL_TIMEOUT_S
-from tests.soak.system.history import GROUP, REJOIN_S, WITNESS
+from tests.soak.system import events
+from tests.soak.system.history import GROUP, SPREAD_S, WITNESS
 from tests.soak.system.plan import ARCHIVE
 from tests.soak.system.sites import has_path
 
@@ -24,9 +25,9 @@ REASONS = ("kept_expired", "kept_abandoned", "kept_dropped")
 
 @attrs.frozen
 class Lapse:
-    """How a keeper can have lost a message. Without `reasons`, it cannot report that."""
+    """The kind of fault by which a keeper lost a message, and the reasons that can report it."""
 
-    text: str
+    kind: str
     reasons: tuple[str, ...] = ()
 
 
@@ -52,10 +53,9 @@ def absences_of(history, name):
 
 
 def partitions_of(history, name):
-    names = {name, *(each.name for each in history.processes_of(GROUP))}
-    for partition in history.partitions:
-        if partition.names & names:
-            yield partition.began_at, partition.healed_at + REJOIN_S
+    processes = history.processes_of(name) + history.processes_of(GROUP)
+    for partition in events.partitions_of(history, processes):
+        yield partition.began_at, partition.ended_at + SPREAD_S
 
 
 def interruptions_of(history, name):
@@ -68,7 +68,9 @@ def interruptions_of(history, name):
 
 def blackouts_after(history, sent):
     """Return the blackouts that can have interrupted a message's way to its call."""
-    return [each for each in history.blackouts if sent.began_at < each.ended_at + RECOVERY_S]
+    return [
+        each for each in events.blackouts_of(history) if sent.began_at < each.ended_at + RECOVERY_S
+    ]
 
 
 def handed_over_at(history, name, since, duration_s=RECOVERY_S):
@@ -84,30 +86,30 @@ def lapse_of(history, name, sent, since):
     """Return why a keeper may not have offered a message after `since`, or None if it must."""
     plan = history.plan
     if not has_path(plan, name, "worker"):
-        return Lapse(f"{name} has no path to the replicas")
+        return Lapse("no path")
     processes = processes_of(history, name, sent)
     if name == ARCHIVE and not any(sent.number in each.arrivals for each in processes):
-        return Lapse(f"it never reached {name}")
+        return Lapse("no keeper")
     is_key_unspread = sent.id in history.audiences and not history.calls_of(WITNESS, sent)
     if is_key_unspread and any(
         each.has_lost_keys for each in history.processes_of(sent.publisher.name)
     ):
-        return Lapse("the only copy of its key was deleted")
+        return Lapse("lost keys")
     needed_until = handed_over_at(history, name, since)
     expires_at = sent.began_at + plan.retention_s(name)
     ended_at = inf if plan.has_store(name) else min(processes[0].stopping_at, processes[0].ended_at)
     lost_at = min(expires_at, ended_at)
     if lost_at > needed_until:
         return None
-    text = f"it expired at {name}" if expires_at < ended_at else f"{name} ended without a store"
+    kind = "expiry" if expires_at < ended_at else "no keeper"
     has_crashed = any(
         lost_at <= each.crashed_at < needed_until + REPORT_DELAY_S for each in processes
     )
     if has_crashed or not knows_group(history, name, processes, lost_at):
-        return Lapse(text)
+        return Lapse(kind)
     if ended_at <= expires_at and was_handed_over(history, sent, ended_at):
-        return Lapse(text)
-    return Lapse(text, ("kept_expired", "kept_abandoned"))
+        return Lapse(kind)
+    return Lapse(kind, ("kept_expired", "kept_abandoned"))
 
 
 def was_handed_over(history, sent, stopping_at):
@@ -155,6 +157,18 @@ def is_late(history, sent, began_work_at):
     """Whether a keeper of the message was away when the new replicas waited for it."""
     first, last = began_work_at - RECOVERY_S, began_work_at + RECOVERY_S
     return any(is_away(history, name, first, last) for name in keepers_of(history, sent))
+
+
+def cannot_tell(history, name, call, repeat, blackout):
+    """Whether a keeper had no record of a call, or was out of reach, when it was repeated."""
+    has_no_ledger = not history.plan.has_store(name) and (
+        call.sent.publisher.ended_at < repeat.started_at
+    )
+    return (
+        has_no_ledger
+        or may_have_missed(history, name, call, blackout)
+        or is_away(history, name, repeat.process.started_at, repeat.started_at)
+    )
 
 
 def may_have_missed(history, name, call, blackout):

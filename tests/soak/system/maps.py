@@ -1,6 +1,6 @@
 """A shared map on the publishers, readers and replicas, whose clocks differ by up to 30 s.
 
-Within 90 s of healing, every copy must equal the newest entries that the writers hold. With odd
+Within 60 s of healing, every copy must equal the newest entries that the writers hold. With odd
 seeds, only the publishers write, and only the others restart from old files: a reader keeps a write
 that all writers have lost. Copies compare over direct links, so a hub is a writer too.
 
@@ -17,12 +17,12 @@ from functools import partial
 from plumtree_quic import MapNotReady, NodeClosed, NotAllowed
 from plumtree_quic.messages.direct import Direct
 from tests.rigs import inside
-from tests.soak.system.history import MapWrite
+from tests.soak.system.history import Event, MapWrite
 from tests.soak.system.policies import MAP, PRIVATE_MAP, STEADY_READERS, has_read_only_copies
 from tests.soak.system.workload import SECRET
 
 KEYS = [f"key.{number}" for number in range(12)]
-HEALING_S = 90.0
+HEALING_S = 60.0
 POLICY_POLL_S = 0.2
 # A copy updates audiences within this time of loading, or of a policy change.
 AUDIENCE_UPDATE_S = 2.0
@@ -60,10 +60,14 @@ class PublicMap:
 
     def _open(self, process, node):
         self._maps[process] = node.shared_map(self.name)
-        may_roll_back = not (self._has_readers and self._is_writer(process))
+        is_only_source = self._has_readers and self._is_writer(process)
+        may_roll_back = not is_only_source and not self._deployment.plan.is_graceful
         if process.name in self._old_files and may_roll_back and self._rng.random() < 0.7:
             self._deployment.log(f"{process.name} gets an old file of {self.name}")
-            self._file(process).write_bytes(self._old_files[process.name])
+            saved_at, data = self._old_files[process.name]
+            self._file(process).write_bytes(data)
+            restore = Event("restored file", [process.name], saved_at, self._deployment.now())
+            self._history.restores.append(restore)
         skew_s = self._deployment.plan.rng(f"skew {process.name}").uniform(-15.0, 15.0)
         copy = self._copy(process)
         copy.wall_us = lambda: int(1e6 * (time.time() + skew_s))
@@ -112,7 +116,7 @@ class PublicMap:
             if self._deployment.pauses.is_paused(process):
                 continue
             if rng.random() < 0.25 and (file := self._file(process)):
-                self._old_files[process.name] = file.read_bytes()
+                self._old_files[process.name] = self._deployment.now(), file.read_bytes()
             elif self._makes_changes(process):
                 value = self._next_value()
                 with contextlib.suppress(MapNotReady, NodeClosed):
@@ -143,6 +147,8 @@ class PublicMap:
             self._add_entries_of_writers(newest)
             if not (stale := self._differing(newest)):
                 self._history.counts[f"agreeing copies of {self.name}"] += len(self._owed())
+                for (key, entry), write in self._writes.items():
+                    write.is_lost = key not in newest or newest[key] < entry
                 return
             await asyncio.sleep(0.25)
         for text in stale:
@@ -270,7 +276,7 @@ class PrivateMap(PublicMap):
 
     def _is_admitted(self, process):
         """Whether no policy ever left a reader out, or all authors can have admitted it since."""
-        if (process.name, self.name) not in self._history.ever_denied:
+        if not self._history.denials[process.name, self.name]:
             return True
         authors = {write.author.identity for write in self._writes.values()}
         return (

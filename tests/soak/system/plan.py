@@ -11,6 +11,7 @@ STORE_RETENTION_S = 3_600.0
 LARGE_BYTES = (200_000, 1 << 20, 3 << 20)
 BANDWIDTH = 2e6  # bytes per second
 RETRIES = 2
+READER_CONCURRENCY = 10
 ARCHIVE = "archive"  # the named keeper
 
 
@@ -119,6 +120,12 @@ DURABLE_FEATURES = {
     ),
 }
 FEATURES |= DURABLE_FEATURES
+# The features that break an assumption of rule 1; see checks.py.
+FAULTS = (
+    *DISRUPTIONS,
+    *("dead_letters", "scale_to_zero", "all_crash", "keeper_faults", "expiry"),
+    *("policies", "own_policies", "new_readers", "sites", "star"),
+)
 
 
 @attrs.frozen
@@ -137,6 +144,7 @@ class Plan:
     work_s: float = 0.01
     steps: int = 6
     backlog_age_s: float = 0.0
+    is_graceful: bool = False
 
     def __contains__(self, feature):
         assert feature in FEATURES, feature
@@ -224,9 +232,18 @@ def select_features(seed, forced=(), without=()):
     return selected
 
 
-def make_plan(seed, forced=(), without=()):
+def select_graceful_features(seed, forced=(), without=()):
+    features = select_features(seed, forced, [*without, *FAULTS])
+    # A keeper of each job must keep running while no replica does.
+    if "all_stop" in features:
+        return select_features(seed, forced, [*without, *FAULTS, "restarts", "drain"])
+    return features
+
+
+def make_plan(seed, forced=(), without=(), *, is_graceful=False):
     """Return the plan of a seed."""
-    features = select_features(seed, forced, without)
+    select = select_graceful_features if is_graceful else select_features
+    features = select(seed, forced, without)
     rng = Random(f"{seed} plan")
     plan = Plan(
         seed,
@@ -237,6 +254,7 @@ def make_plan(seed, forced=(), without=()):
         keys=rng.choice((2, 8, 20)),
         work_s=rng.choice((0.01, 0.05)),
         steps=rng.randint(4, 8),
+        is_graceful=is_graceful,
     )
     if "backlog" in plan or "results" in plan:
         # About twice the time that would let the replicas keep up.

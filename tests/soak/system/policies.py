@@ -27,7 +27,7 @@ class Version:
     def denials(self):
         """Yield each (reader, topic) that this version denies."""
         for topic, readers in self.readers.items():
-            for name in set(CHANGING_READERS) - readers:
+            for name in sorted(set(CHANGING_READERS) - readers):
                 yield name, topic
 
 
@@ -74,7 +74,6 @@ class Policies:
             version = make_version(["spy"], ["spy"])
         elif "own_policies" in self._plan:
             version = self._variant(version, name)
-            self._history.ever_denied.update(version.denials())
         if "keeper" in self._plan:
             readers = {topic: names | {ARCHIVE} for topic, names in version.readers.items()}
             version = attrs.evolve(version, readers=readers)

@@ -22,21 +22,26 @@ from tests.soak.system.sites import HUB
 from tests.soak.system.trace import Trace
 from tests.soak.system.workload import Workload
 
-# The run ends once no message has been handled for this long, even if some are missing. It covers
-# a gap timeout, and the scans that count a loss.
-PATIENCE_S = 300.0
-# Time for duplicates to show after the last message was handled.
-LINGER_S = 5.0
+# The run ends once no job has started for this long, even if messages are missing. It covers a gap
+# timeout, and the scans that count a loss. waits.py limits how long a message may wait.
+PATIENCE_S = 400.0
+# Health must have returned this long after the last fault, and late reports and repeats show.
+OBSERVATION_S = 90.0
 
 
 @attrs.frozen
 class Outcome:
-    """The result of a run. Two runs with the same `fingerprint` had the same `Trace`."""
+    """The result of a run. Two runs with the same `fingerprint` had the same `Trace`.
+
+    Attributes:
+        exemptions: the number of uses, by the exemption's name and the kind of event.
+    """
 
     plan: Plan
     violations: list[tuple[str, str]]
     timeline: list[tuple[float, str]]
     counts: Counter
+    exemptions: Counter
     fingerprint: str
 
     @property
@@ -94,8 +99,8 @@ class System:
         self.workload.database.set()
 
     async def settle(self):
-        """Wait until every message is accounted for, or nothing happens anymore."""
-        deployment, history = self.deployment, self.history
+        """Observe the nodes, until every message is accounted for or nothing happens anymore."""
+        deployment = self.deployment
         if self._renewing:
             await self._renewing
             for publisher in deployment.serving("api"):
@@ -104,14 +109,23 @@ class System:
         self.workload.max_work_s = 0.05  # idle nodes cost CPU time too
         for publisher in deployment.serving("api"):  # only a later message reveals a gap
             await self.workload.publish(publisher, topic="news", size=20)
-        await asyncio.gather(*(each.check() for each in self.maps))
-        while any(losses.check_delivery(history)) or self._is_group_busy():
-            calls = history.all_calls(GROUP)
-            active_at = max([history.timeline[-1][0], *(call.started_at for call in calls[-1:])])
-            if deployment.now() > active_at + PATIENCE_S:
+        checks_of_maps = (each.check() for each in self.maps)
+        await asyncio.gather(self._observe(), self._until_handled(), *checks_of_maps)
+
+    async def _observe(self):
+        await asyncio.sleep(OBSERVATION_S)
+        self.deployment.sample_health(is_final=True)
+
+    async def _until_handled(self):
+        history = self.history
+        active_at = self.deployment.now()
+        while self._is_group_busy() or not all(
+            finding.use for finding in losses.check_delivery(history)
+        ):
+            active_at = max([active_at, *(call.started_at for call in history.all_calls(GROUP))])
+            if self.deployment.now() > active_at + PATIENCE_S:
                 break
             await asyncio.sleep(5.0)
-        await asyncio.sleep(LINGER_S)
 
     def _is_group_busy(self):
         return any(call.outcome == "running" for call in self.history.all_calls(GROUP))
@@ -152,6 +166,7 @@ def run(plan, script=random_script, on_trace_line=None):
     history = History(plan)
     trace = Trace(plan, on_trace_line)
     violations = []
+    exemptions = Counter()
     start_time = renewal.WALL_CLOCK if "renewal" in plan else START_TIME
 
     async def main(directory):
@@ -162,7 +177,9 @@ def run(plan, script=random_script, on_trace_line=None):
                 await script(system)
                 await system.settle()
                 system.deployment.inspect()
-                violations.extend(checks.violations(history))
+                verdict = checks.judge(history)
+                violations.extend(verdict.violations)
+                exemptions.update(verdict.exemptions)
             finally:
                 await system.deployment.close()
 
@@ -176,13 +193,15 @@ def run(plan, script=random_script, on_trace_line=None):
     for consumer in history.consumers():
         for call in history.all_calls(consumer):
             trace.add(f"call for message {call.sent.number}: {call}")
-    return Outcome(plan, violations, history.timeline, count(history), trace.fingerprint)
+    counts = count(history)
+    return Outcome(plan, violations, history.timeline, counts, exemptions, trace.fingerprint)
 
 
 def count(history):
     counts = Counter(history.counts)
     counts["messages"] = len(history.sent)
     counts["requests"] = len(history.requests)
+    counts["loss reports"] = sum(len(process.losses) for process in history.processes)
     counts["dead letters"] = len(history.dead_letters)
     for consumer in history.consumers():
         for sent in losses.owed_to(history, consumer):

@@ -173,7 +173,9 @@ async def publisher_restarts_in_partition(system):
 # --- the owner must be able to handle a message ---------------------------------------------------
 
 
-@scenario("old_backlog private", publishers=1, readers=0, replicas=1, backlog_age_s=1_500.0)
+@scenario(
+    "old_backlog private", publishers=1, readers=0, replicas=1, backlog_age_s=1_500.0, work_s=3.0
+)
 async def old_private_backlog(system):
     """The replicas are replaced when a private backlog is older than the retention of keys."""
     await system.age_backlog()

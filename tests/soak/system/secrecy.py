@@ -10,7 +10,7 @@ from plumtree_quic import MessageId, wire
 from plumtree_quic.messages.keys import KeyReply, KeyRequest, RelayedGrant
 from plumtree_quic.wire.keys import read_grant
 from tests.rigs import inside
-from tests.soak.system.policies import PRIVATE_TOPICS
+from tests.soak.system.history import Event
 from tests.soak.system.workload import SECRET
 
 POLICY_POLL_S = 0.2
@@ -30,6 +30,7 @@ class Secrecy:
         self._secrets = {}  # of every key, by (origin key, key ID)
         deployment.after_start.append(self._observe)
         deployment.before_end.append(self._inspect)
+        deployment.before_stop.append(self._note_keyless)
         deployment.before_crash.append(self._note_keyless)
         deployment.spawn(self._inspect_regularly())
         if deployment.plan.has_spy:
@@ -124,7 +125,7 @@ class Secrecy:
             for each in inside.driver(node).key_client.waiting._bundles.values()
             for seq in range(each.bundle.first, each.bundle.last + 1)
         }
-        process.keyless = {sent.number for sent in self._history.sent if sent.id in waiting}
+        process.keyless |= {sent.number for sent in self._history.sent if sent.id in waiting}
 
     async def _inspect_regularly(self):
         while True:
@@ -134,16 +135,24 @@ class Secrecy:
                     self._inspect(process, node)
 
     async def _watch_policies(self):
+        deployment, history = self._deployment, self._history
         while True:
-            until = self._deployment.now() + POLICY_POLL_S
-            for process, node in self._deployment.nodes.items():
-                if process.role != "reader" or process.stopping_at <= until:
+            for process, node in deployment.nodes.items():
+                if process.role == "spy" or node._lifecycle.parts is None:
                     continue
-                if node._lifecycle.parts is not None:
-                    for topic in PRIVATE_TOPICS:
-                        if not inside.policy(node).may_read(node.id, topic):
-                            self._history.denied_until[process.name, topic] = until
+                for name, topic in deployment.policies.version_of(inside.policy(node)).denials():
+                    self._note_denial(history.denials[name, topic], name)
+                    if name == process.name:
+                        self._note_denial(history.own_denials[name, topic], name)
             await asyncio.sleep(POLICY_POLL_S)
+
+    def _note_denial(self, denials, name):
+        """Extend the latest denial to the next poll, or begin one at the previous poll."""
+        now = self._deployment.now()
+        began_at = now - POLICY_POLL_S
+        if denials and denials[-1].ended_at >= began_at:
+            began_at = denials.pop().began_at
+        denials.append(Event("denial", [name], began_at, now + POLICY_POLL_S))
 
 
 class _Replacing:

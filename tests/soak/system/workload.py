@@ -12,11 +12,23 @@ import time
 from collections import OrderedDict
 from functools import partial
 from math import inf
+from unittest import mock
 
-from plumtree_quic import Gap, LinkError, NodeClosed, NodeId, NotCovered, PlumtreeError
+from plumtree_quic import (
+    Gap,
+    LinkError,
+    MessageId,
+    NodeClosed,
+    NodeId,
+    NotCovered,
+    PlumtreeError,
+    wire,
+)
+from plumtree_quic.node.rpc.routing import Router
+from tests.rigs import inside
 from tests.soak.system.history import ALWAYS, GROUP, Call, Confirmation, Request, Sent
 from tests.soak.system.pauses import owned_by
-from tests.soak.system.plan import ARCHIVE, BANDWIDTH, LARGE_BYTES
+from tests.soak.system.plan import ARCHIVE, BANDWIDTH, LARGE_BYTES, READER_CONCURRENCY
 from tests.soak.system.policies import DEAD_LETTERS, PRIVATE_TOPICS, PUBLIC_TOPIC
 from tests.soak.system.sites import serves_requests
 
@@ -74,8 +86,12 @@ class Workload:
         self.database.set()
         deployment.before_start.append(self._register)
         deployment.after_start.append(self._subscribe)
+        deployment.after_start.append(self._watch_bundles)
+        deployment.before_stop.append(self._note_backlog)
         if "durable" in self._plan:
             deployment.after_start.append(self._watch_backlog)
+        if "rpc" in self._plan:
+            self._watch_requests()
 
     # --- publishing -------------------------------------------------------------------------------
 
@@ -121,6 +137,28 @@ class Workload:
         for group in node._lifecycle.groups:
             backlog = group.replica.backlog
             backlog.entries = _Entries(process.held, backlog.entries)
+
+    def _note_backlog(self, process, node):
+        for group in node._lifecycle.groups:
+            process.backlog.update(entry.message.id for entry in group.replica.backlog.entries)
+
+    def _watch_bundles(self, process, node):
+        """Record the sequence numbers that are not those of `publish`."""
+        signer = inside.driver(node).signer
+        build = signer.build_bundle
+
+        def build_bundle(*arguments, **options):
+            bundle = build(*arguments, **options)
+            is_chunk = bundle.chunk_count > 1
+            for seq, topic in enumerate(wire.topics_of(bundle), bundle.first):
+                if is_chunk or not topic.startswith(("orders.", "news", "results")):
+                    sent = Sent(-1, process, topic, "", self._now(), self._now())
+                    sent.size = LARGE_BYTES[0] if is_chunk else 0
+                    sent.id = MessageId(node.id, bundle.epoch, seq)
+                    self._history.unnumbered.append(sent)
+            return bundle
+
+        signer.build_bundle = build_bundle
 
     def _random_traits(self):
         plan, rng = self._plan, self._rng
@@ -199,7 +237,7 @@ class Workload:
             node.subscriber(ORDERS, handle, concurrency=plan.concurrency, **options)
         elif process.name == "reader-2":
             options["ack"] = "manual" if "acks" in plan else "auto"
-            node.subscriber(ORDERS, handle, concurrency=10, **options)
+            node.subscriber(ORDERS, handle, concurrency=READER_CONCURRENCY, **options)
         elif process.role == "witness":
             witness = self._record if "threads" in plan else self._witness
             node.subscriber(None, partial(witness, process), on_gap=options["on_gap"])
@@ -321,6 +359,18 @@ class Workload:
             request.error = repr(error)
         else:
             request.outcome = "ok" if reply == b"quote " + payload else "wrong reply"
+        request.ended_at = self._now()
+
+    def _watch_requests(self):
+        """Record the members to which `request_any` sends each request."""
+        call = Router._call
+
+        def record(router, load, request, *arguments):
+            if request.handler == "quote":
+                self._history.requests[int(request.payload)].servers.append(load.member.name)
+            return call(router, load, request, *arguments)
+
+        self._deployment.patches.enter_context(mock.patch.object(Router, "_call", record))
 
     async def _quote(self, request):
         self._history.requests[int(request.payload)].runs += 1

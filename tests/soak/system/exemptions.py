@@ -1,0 +1,732 @@
+"""Every exemption from the rules in checks.py. Add one only if no node could have known better.
+
+An exemption is a function that is registered for one kind of finding. It yields the `Event`s that
+excuse the finding: a fault or a routine operation, the nodes that it touched and its period. For a
+loss, it also yields the reasons of `Delegate.on_loss` that must account for it, or none if the
+loss can go unnoticed.
+"""
+
+from collections import defaultdict
+from math import inf
+
+import attrs
+
+from tests.soak.system import events, keepers
+from tests.soak.system.history import ALWAYS, GROUP, SPREAD_S, WITNESS, Event
+from tests.soak.system.plan import LARGE_BYTES
+from tests.soak.system.sites import HUB, has_path
+
+# The figures of the manual.
+REPEATED_WORK_S = 0.3  # of a crashed replica
+REPEATED_AFTER_STOP_S = 1.0  # "about half a second's worth"
+REPEATED_AFTER_CRASH_S = 5.0
+FIFO_WAIT_S = 5.0  # for an unresponsive neighbor, before the first message of a process
+FAILURES_BEFORE_POISON = 3
+# Rule 4 allows 45 s instead of 15 s after a fault, and two minutes more for poison suspects.
+RECOVERY_S = 30.0
+SUSPECTS_S = 120.0
+
+EXPIRED = (
+    "tree_ids_lost",
+    "tree_ids_missed",
+    "tree_stale",
+    "order_late",
+    "chunks_dropped_time",
+    "chunks_dropped_past",
+    "sealed_unreadable",
+)
+UNFINISHED = ("messages_abandoned", "messages_failed", "dead_letters_unsent")
+ABANDONED = ("group_dropped_abandoned",)
+POISON = ("group_dropped_poison", "kept_dropped")
+UNREADABLE = ("sealed_unreadable", "group_dropped_abandoned", "group_dropped_declined")
+UNNOTICED = ()
+
+NAMES = []
+_EXEMPTIONS = defaultdict(list)
+
+
+@attrs.frozen
+class Use:
+    """One use of an exemption."""
+
+    name: str
+    event: Event
+    reasons: tuple[str, ...] = UNNOTICED
+
+    def __str__(self):
+        return f"{self.name}: {self.event}"
+
+
+@attrs.frozen
+class Finding:
+    """A deviation from a rule. It is a violation unless it has the `use` of an exemption."""
+
+    invariant: str
+    text: str
+    use: Use | None = None
+
+
+def excuses(*kinds):
+    def register(function):
+        NAMES.append(function.__name__)
+        for kind in kinds:
+            _EXEMPTIONS[kind].append(function)
+        return function
+
+    return register
+
+
+def uses(kind, history, *subject):
+    """Yield every exemption that applies to a finding of this kind."""
+    for function in _EXEMPTIONS[kind]:
+        for result in function(history, *subject):
+            yield Use(function.__name__, *(result if isinstance(result, tuple) else [result]))
+
+
+def first_use(kind, history, *subject):
+    """Return an exemption that applies, or None. Routine operations come before faults."""
+    return min(uses(kind, history, *subject), key=lambda use: use.event.is_fault, default=None)
+
+
+def uses_for_loss(history, consumer, sent):
+    """Yield every exemption for a message that a consumer lacks."""
+    receivers = history.processes_of(consumer)
+    if consumer != GROUP or "durable" not in history.plan:
+        yield from uses("not received", history, receivers, sent)
+    yield from uses("not finished", history, receivers, sent)
+    if consumer == GROUP:
+        yield from uses("given up", history, sent)
+        yield from uses("not kept", history, sent)
+
+
+# --- a message does not reach a node --------------------------------------------------------------
+
+
+def _ends_before_spreading(history, publisher, published_at):
+    """Yield the faults that kept a message on its publisher for as long as that had it."""
+    last = history.processes_of(publisher.name)[-1] if publisher.role != "worker" else publisher
+    has_store = history.plan.has_store(publisher.name)
+    if publisher.crashed_at < published_at + SPREAD_S and (not has_store or last.ended_at < inf):
+        yield events.crash_of(publisher)
+    for partition in events.partitions_of(history, [publisher]):
+        is_cut_off = partition.overlaps(published_at - SPREAD_S, published_at + SPREAD_S)
+        holder = last if has_store else publisher
+        if is_cut_off and holder.ended_at < partition.ended_at + SPREAD_S:
+            yield partition
+
+
+@excuses("not received")
+def publisher_ended_with_it(history, receivers, sent):
+    """The message had not spread, and the publisher has no store that returns."""
+    if not history.calls_of(WITNESS, sent):
+        for fault in _ends_before_spreading(history, sent.publisher, sent.accepted_at):
+            yield fault, UNNOTICED
+    if sent.accepted_at == inf and sent.publisher.crashed_at < inf:
+        yield events.crash_of(sent.publisher), UNNOTICED
+
+
+@excuses("not received")
+def expired_before_reconnection(history, receivers, sent):
+    """Its holders evicted it, or the receiver stopped waiting for its key, during an outage."""
+    plan = history.plan
+    # A node waits for a key or a chunk for message_cache_ttl, however long peers retain it.
+    is_awaited = sent.id in history.audiences or sent.size >= LARGE_BYTES[0]
+    retention_s = plan.cache_ttl_s if is_awaited else plan.retention_s(sent.publisher.name)
+    due_at, outages = events.due_at(history, sent, receivers)
+    if outages and due_at > sent.began_at + retention_s:
+        outage = max(outages, key=lambda each: each.is_fault)
+        if not outage.is_fault:
+            outage = attrs.evolve(outage, kind="long downtime")
+        yield outage, EXPIRED if _is_revealed(history, receivers, sent) else UNNOTICED
+
+
+@excuses("not received")
+def rejoined_as_new_node(history, receivers, sent):
+    """Peers forget an outage after message_cache_ttl. A node without a store then starts afresh."""
+    if receivers[0].role == "worker" or history.plan.has_store(receivers[0].name):
+        return
+    for downtime in events.downtimes_of(history, receivers):
+        began_at = downtime.began_at
+        for partition in events.partitions_of(history, receivers):
+            if partition.overlaps(began_at, began_at):
+                began_at = partition.began_at
+        is_forgotten = downtime.ended_at - began_at > history.plan.cache_ttl_s
+        if is_forgotten and began_at < sent.accepted_at and sent.began_at < downtime.ended_at:
+            yield Event("long downtime", downtime.names, began_at, downtime.ended_at), EXPIRED
+
+
+def _is_revealed(history, receivers, sent):
+    """Whether the gap must show: the publisher still runs, or a later message of it arrived."""
+    if sent.publisher.ended_at == inf:
+        return True
+    if sent.id is None:  # its publisher stopped in the middle of it
+        return False
+    arrived = {number for each in receivers for number in each.arrivals}
+    return any(
+        later.publisher is sent.publisher and later.id and later.position > sent.position
+        for later in map(history.sent.__getitem__, arrived)
+    )
+
+
+@excuses("not received")
+def denied_before_delivery(history, receivers, sent):
+    """The reader's own policy, or that of the key's holders, denied it while it was undelivered."""
+    key = receivers[0].name, sent.topic
+    if not history.denials[key]:
+        return
+    due_at, _ = events.due_at(history, sent, receivers)
+    for denial in history.own_denials[key]:
+        if denial.overlaps(sent.began_at, due_at):
+            yield denial, UNNOTICED
+    # A publisher whose policy never changes grants the key to the whole audience while it runs.
+    is_excluded = receivers[0].identity not in history.audiences.get(sent.id, ())
+    if is_excluded or "policies" in history.plan or sent.publisher.ended_at < due_at:
+        for denial in history.denials[key]:
+            if denial.overlaps(sent.began_at, due_at):
+                yield denial, EXPIRED
+
+
+@excuses("not received")
+def key_did_not_arrive(history, receivers, sent):
+    """A fault held up the key until the receiver had stopped, or the key's only holder was gone."""
+    if sent.id not in history.audiences:
+        return
+    due_at, outages = events.due_at(history, sent, receivers)
+    faults = [each for each in outages if each.kind in ("partition", "pause")]
+    faults += [each for each in events.crashes_of([sent.publisher]) if each.began_at < due_at]
+    is_one_node = len({each.name for each in receivers}) == 1
+    for receiver in receivers if is_one_node else ():
+        for fault in faults:
+            if fault.overlaps(receiver.stopping_at - SPREAD_S, receiver.closed_at):
+                yield fault, ("sealed_unreadable",)
+    for process in history.processes_of(sent.publisher.name):
+        if process.has_lost_keys and not history.calls_of(WITNESS, sent):
+            yield attrs.evolve(events.crash_of(process), kind="lost keys"), UNNOTICED
+
+
+@excuses("not received")
+def crashed_between_chunks(history, receivers, sent):
+    """The receiver crashed while a large message was in transit."""
+    if sent.size >= LARGE_BYTES[0] and receivers[0].role != "worker":
+        due_at, _ = events.due_at(history, sent, receivers)
+        for crash in events.crashes_of(receivers):
+            if crash.overlaps(sent.began_at, due_at):
+                yield crash, EXPIRED
+
+
+# --- a node has a message, but does not finish it -------------------------------------------------
+
+
+@excuses("not finished")
+def subscriber_crashed_with_it(history, receivers, sent):
+    """Without manual acks, a crash loses what had arrived."""
+    if "acks" in history.plan or receivers[0].role == "worker":
+        return
+    is_bookmarked = False
+    for process in receivers:
+        has_arrived = sent.number in process.arrivals or sent.number in process.keyless
+        if (has_arrived or is_bookmarked) and process.crashed_at < inf:
+            yield events.crash_of(process), UNNOTICED
+        # A store passes the messages that arrive during a shutdown on to the next process.
+        is_late = process.arrivals.get(sent.number, -inf) >= process.stopping_at
+        is_bookmarked = is_late and "stores" in history.plan
+
+
+@excuses("not finished")
+def failed_until_shutdown(history, receivers, sent):
+    """A call that can never succeed was still being retried when its node stopped."""
+    if sent.failures != ALWAYS or "acks" in history.plan or receivers[0].role == "worker":
+        return
+    for call in history.calls_of(receivers[0].consumer, sent)[-1:]:
+        if call.process.stopping_at < call.ended_at + SPREAD_S:
+            yield attrs.evolve(events.end_of(call.process), kind="failing call"), UNFINISHED
+
+
+@excuses("not finished")
+def dead_letter_did_not_spread(history, receivers, sent):
+    """The last attempt failed, and a fault kept the dead letter from the witness."""
+    for call in history.calls_of(receivers[0].consumer, sent):
+        if call.outcome == "failed" and call.attempt > history.plan.retries:
+            letter = attrs.evolve(sent, publisher=call.process, id=None, size=0)
+            letter.began_at = letter.accepted_at = call.ended_at
+            witness = history.processes_of(WITNESS)
+            for fault in _ends_before_spreading(history, call.process, call.ended_at):
+                yield fault, UNNOTICED
+            for fault, _ in expired_before_reconnection(history, witness, letter):
+                yield fault, UNNOTICED
+
+
+@excuses("given up")
+def last_replica_stopped(history, sent):
+    """The message was in the final backlog, or arrived after it."""
+    replicas = history.processes_of(GROUP)
+    if any(each.served_until == inf for each in replicas):
+        return
+    last = max(replicas, key=lambda each: each.served_until)
+    final = [each for each in replicas if each.ended_at >= last.served_until]
+    due_at, _ = events.due_at(history, sent, replicas)
+    first_stop_at = min(each.served_until for each in final)
+    if due_at > first_stop_at or any(sent.id in each.backlog for each in final):
+        yield Event("no replica", [each.name for each in final], first_stop_at, inf), ABANDONED
+
+
+@excuses("given up")
+def no_replica_can_read_it(history, sent):
+    """The replicas that remain were granted `read` after it was published."""
+    staying = [each for each in history.processes_of(GROUP) if each.served_until == inf]
+    audience = history.audiences.get(sent.id)
+    if staying and audience and not any(each.identity in audience for each in staying):
+        yield Event("denial", [each.name for each in staying], sent.began_at, inf), UNREADABLE
+
+
+@excuses("given up")
+def blamed_for_three_failures(history, sent):
+    """Three replicas crashed, or were cut off and had not returned, since it was published."""
+    if not (calls := history.calls_of(GROUP, sent)):
+        return
+    replicas = history.processes_of(GROUP)
+    # It ran alone on at most one of the replicas that crash together.
+    crashes = {each.began_at: each for each in events.crashes_of(replicas)}
+    faults = [each for each in crashes.values() if sent.began_at < each.began_at]
+    for partition in events.partitions_of(history, replicas):
+        has_ended_in_it = any(
+            each.name in partition.names and partition.overlaps(each.closed_at, each.closed_at)
+            for each in replicas
+        )
+        if partition.ended_at > (sent.began_at if has_ended_in_it else calls[-1].started_at):
+            faults.append(partition)
+    if len(faults) >= FAILURES_BEFORE_POISON:
+        yield faults[-1], POISON
+
+
+@excuses("not kept")
+def every_keeper_lapsed(history, sent):
+    """No keeper of a durable group's message still had it when it next reached a replica."""
+    if "durable" not in history.plan:
+        return
+    replicas = history.processes_of(GROUP)
+    obstacles = [
+        (sent.began_at, use.event, use.reasons)
+        for use in uses("not received", history, replicas, sent)
+    ]
+    for blackout in keepers.blackouts_after(history, sent):
+        obstacles.append((max(sent.began_at, blackout.began_at), blackout, UNNOTICED))
+    for since, obstacle, reasons in obstacles:
+        names = keepers.keepers_of(history, sent)
+        lapses = [keepers.lapse_of(history, name, sent, since) for name in names]
+        if all(lapses):
+            reasons += tuple(reason for each in lapses for reason in each.reasons)
+            event = Event(lapses[0].kind, [*names, *obstacle.names], since, obstacle.ended_at)
+            yield event, reasons + ABANDONED + keepers.REASONS if reasons else UNNOTICED
+
+
+@excuses("dead letter", "false report")
+def keepers_out_of_reach(history, process, sent):
+    """A replica that stops while all keepers are away cannot know whether one will return."""
+    is_durable_replica = "durable" in history.plan and process.role == "worker"
+    if is_durable_replica and keepers.is_left_unkept(history, process, sent):
+        names = [process.name, *keepers.keepers_of(history, sent)]
+        yield Event("no keeper", names, process.stopping_at, process.closed_at)
+
+
+# --- a report is false, or is not about a message -------------------------------------------------
+
+
+@excuses("false report")
+def replicas_out_of_reach(history, process, sent):
+    """The reporter was cut off from the replica that had the message, or that replica crashed."""
+    replicas = history.processes_of(GROUP)
+    calls = history.calls_of(GROUP, sent)
+    done_at = min((call.ended_at for call in calls if history.is_final(call)), default=inf)
+    if process.role == "worker":
+        for partition in events.partitions_of(history, replicas):
+            is_unfinished = sent.began_at < partition.ended_at and partition.began_at < done_at + 1
+            if is_unfinished and partition.overlaps(process.stopping_at, process.ended_at):
+                yield partition
+    elif "durable" in history.plan and process.name in keepers.keepers_of(history, sent):
+        known_at = keepers.handed_over_at(history, process.name, done_at, keepers.MEETING_S)
+        for began_at, ended_at in keepers.interruptions_of(history, process.name):
+            if began_at < known_at and sent.began_at < ended_at + keepers.RECOVERY_S:
+                since = max(began_at, sent.began_at)
+                if lapse := keepers.lapse_of(history, process.name, sent, since):
+                    yield Event(lapse.kind, [process.name], began_at, ended_at)
+
+
+@excuses("overdue")
+def holders_out_of_reach(history, receivers, sent):
+    """A node gave up waiting for a message that a store still had, on the other side of a fault."""
+    due_at, outages = events.due_at(history, sent, receivers)
+    if due_at > sent.began_at + history.plan.cache_ttl_s:
+        yield from (outage for outage in outages if outage.is_fault)
+
+
+@excuses("rejection")
+def signer_is_revoked(history, process, at):
+    """Nodes reject what a revoked identity has signed, and it is disconnected from them."""
+    for identity, revoked_at in history.revoked.items():
+        if revoked_at < at:
+            yield Event("revocation", [identity], revoked_at, inf)
+
+
+# --- a finished message runs again ----------------------------------------------------------------
+
+
+@excuses("repeat")
+def result_lost_with_replica(history, first, second):
+    """A replica crashed, or stopped while it was cut off, before it could report a result."""
+    process = first.process
+    unreported_s = REPEATED_WORK_S + history.delay_s
+    if process.crashed_at < first.ended_at + unreported_s:
+        yield events.crash_of(process)
+    for partition in events.partitions_of(history, history.processes_of(GROUP)):
+        separates = any(
+            (each.name in partition.names) != (process.name in partition.names)
+            for each in history.processes_of(GROUP)
+        )
+        is_unreported = separates and partition.began_at < first.ended_at + unreported_s
+        if is_unreported and partition.overlaps(process.ended_at - SPREAD_S, process.ended_at):
+            yield partition
+
+
+@excuses("repeat", "overlap", "overtaken")
+def group_was_split(history, first, second):
+    """Replicas were separated for long enough for a takeover, or one joined or left meanwhile."""
+    if first.process.role != "worker":
+        return
+    replicas = history.processes_of(GROUP)
+    for partition in events.partitions_of(history, replicas):
+        running = [each for each in replicas if events.is_running(each, partition)]
+        if len({each.name in partition.names for each in running}) < 2:
+            continue
+        duration_s = partition.ended_at - partition.began_at
+        has_changed = any(
+            partition.overlaps(each.started_at, each.ready_at)
+            or partition.overlaps(each.served_until, each.ended_at)
+            for each in running
+        )
+        is_affected = any(
+            partition.overlaps(call.started_at - SPREAD_S, call.ended_at + REPEATED_WORK_S)
+            for call in (first, second)
+        )
+        if is_affected and (has_changed or duration_s >= history.plan.config.suspicion_timeout):
+            yield partition
+
+
+@excuses("repeat")
+def no_keeper_knew_the_result(history, first, second):
+    """All replicas ended, and no keeper that the new ones could reach had heard of the call."""
+    for blackout in events.blackouts_of(history):
+        if not (first.ended_at < blackout.ended_at and blackout.began_at < second.started_at):
+            continue
+        names = keepers.keepers_of(history, first.sent)
+        if all(keepers.cannot_tell(history, name, first, second, blackout) for name in names):
+            kind = blackout.kind if blackout.is_fault else "no keeper"
+            yield attrs.evolve(blackout, kind=kind, names=[*blackout.names, *names])
+
+
+@excuses("duplicate")
+def restart_window(history, first, second):
+    """A new process gets again what its predecessor had only just received, or not acknowledged."""
+    process = first.process
+    window_s = REPEATED_AFTER_STOP_S if process.crashed_at == inf else REPEATED_AFTER_CRASH_S
+    since = process.served_until - window_s - history.delay_s
+    if first.ended_at > since:
+        yield attrs.evolve(events.end_of(process), began_at=since)
+
+
+@excuses("duplicate")
+def stopped_before_catching_up(history, first, second):
+    """The process ended while something was missing, so the next one starts before that."""
+    receivers = history.processes_of(first.process.name)
+    since = first.ended_at + REPEATED_AFTER_STOP_S
+    for process in receivers[receivers.index(first.process) : receivers.index(second.process)]:
+        if process.served_until < process.ready_at + SPREAD_S:
+            yield attrs.evolve(events.end_of(process), began_at=process.started_at)
+        for sent in history.sent:
+            is_missing = process.arrivals.get(sent.number, inf) > process.served_until
+            is_awaited = sent.number in process.keyless or sent.size >= LARGE_BYTES[0]
+            if is_missing and is_awaited and process.started_at < sent.began_at < since:
+                yield attrs.evolve(events.end_of(process), began_at=sent.began_at)
+        for partition in events.partitions_of(history, [process]):
+            is_recent = partition.overlaps(process.served_until - SPREAD_S, process.ended_at)
+            if is_recent and partition.began_at < first.ended_at + REPEATED_AFTER_CRASH_S:
+                yield partition
+
+
+@excuses("duplicate")
+def relayed_by_a_node_catching_up(history, first, second):
+    """To a new process, what another node fetches after an outage looks like delayed gossip."""
+    others = [each for each in history.processes if each.name != first.process.name]
+    outages = events.partitions_of(history, others)
+    for name in sorted({each.name for each in others}):
+        outages += events.downtimes_of(history, [each for each in others if each.name == name])
+    for outage in outages:
+        window_s = REPEATED_AFTER_CRASH_S if outage.is_fault else REPEATED_AFTER_STOP_S
+        has_missed_it = outage.began_at < first.ended_at + window_s + history.delay_s
+        if has_missed_it and outage.overlaps(
+            first.process.served_until - SPREAD_S, second.started_at
+        ):
+            yield outage
+
+
+# --- a later job of a key starts first ------------------------------------------------------------
+
+
+def _is_ordered_by_publisher(history, done, overtaker):
+    is_same_publisher = done.sent.publisher.name == overtaker.sent.publisher.name
+    return "fifo" in history.plan and is_same_publisher
+
+
+@excuses("overtaken")
+def not_arrived_yet(history, done, overtaker):
+    """Without consensus, no replica can wait for another publisher's job that it cannot see."""
+    if _is_ordered_by_publisher(history, done, overtaker):
+        return
+    replicas = history.processes_of(GROUP)
+    sent, later = done.sent, overtaker.sent
+    awaited = [sent]
+    if "fifo" in history.plan:
+        awaited += _predecessors(history, sent)
+    for each in awaited:
+        arrivals = [
+            replica.arrivals[each.number]
+            for replica in replicas
+            if replica.ready_at <= each.began_at and each.number in replica.arrivals
+        ]
+        if max(arrivals, default=-inf) >= later.began_at:
+            yield Event("transit", [each.publisher.name], each.began_at, max(arrivals))
+    # Each publisher's messages catch up separately.
+    due_at, outages = events.due_at(history, sent, replicas)
+    yield from (outage for outage in outages if outage.is_fault and later.began_at < due_at)
+    for use in uses("stream blocked", history, replicas, sent):
+        if later.began_at < use.event.ended_at:
+            yield use.event
+
+
+def _predecessors(history, sent):
+    return [
+        each
+        for each in history.sent
+        if each.publisher.name == sent.publisher.name
+        and each is not sent
+        and (each.position < sent.position if each.id else each.began_at <= sent.began_at)
+    ]
+
+
+@excuses("overtaken")
+def fifo_waited_for_neighbor(history, done, overtaker):
+    """FIFO holds a process's first message back for 5 s if a neighbor does not respond."""
+    if "fifo" not in history.plan or _is_ordered_by_publisher(history, done, overtaker):
+        return
+    sent = done.sent
+    silences = events.partitions_of(history, history.processes)
+    silences += [
+        attrs.evolve(crash, ended_at=crash.ended_at + RECOVERY_S)
+        for crash in events.crashes_of(history.processes)
+    ]
+    if history.plan.has_hub:  # the neighbors at another site never respond
+        silences.append(Event("no path", [HUB], 0.0, inf))
+    for process in (sent.publisher, *history.processes_of(GROUP)):
+        held = (each.began_at for each in history.sent if each.publisher is sent.publisher)
+        first_at = min((at for at in held if at >= process.started_at), default=inf)
+        last = max(first_at, process.ready_at) + FIFO_WAIT_S + history.delay_s
+        if sent.began_at < last and first_at < overtaker.sent.began_at < last:
+            for silence in silences:
+                if silence.overlaps(process.started_at, last):
+                    yield Event(silence.kind, [*silence.names, process.name], first_at, last)
+
+
+@excuses("overtaken")
+def taken_over_from_crashed_replica(history, done, overtaker):
+    """A job that a crashed replica may have started waits until the others know that it runs."""
+    for crash in events.crashes_of(history.processes_of(GROUP)):
+        is_its_job = done.is_redelivered and done.sent.began_at < crash.began_at + RECOVERY_S
+        if is_its_job and crash.began_at < overtaker.started_at:
+            yield crash
+
+
+@excuses("overtaken")
+def keeper_was_late(history, done, overtaker):
+    """New replicas began work before a keeper had offered a job that was unfinished."""
+    sent = done.sent
+    is_same_publisher = sent.publisher.name == overtaker.sent.publisher.name
+    for blackout in keepers.blackouts_after(history, sent):
+        if done.started_at < blackout.began_at:
+            continue
+        # A replacement that is stopped again works before the blackout ends.
+        began_work_at = blackout.ended_at
+        if blackout.began_at < overtaker.process.started_at:
+            began_work_at = min(began_work_at, overtaker.started_at)
+        # A keeper offers a large message only once it has published all of it.
+        is_unsent = sent.size >= LARGE_BYTES[0] and blackout.ended_at < sent.accepted_at
+        if not is_same_publisher or is_unsent or keepers.is_late(history, sent, began_work_at):
+            yield blackout
+
+
+@excuses("overtaken")
+def arrived_after_its_gap(history, done, overtaker):
+    """A job that the replicas had reported as lost, or declined, still arrived."""
+    reports = [loss for each in history.processes for loss in each.losses]
+    if any(done.sent.began_at < at and reason in EXPIRED for at, reason, _ in reports):
+        replicas = history.processes_of(GROUP)
+        yield from (use.event for use in uses("not received", history, replicas, done.sent))
+
+
+# --- a message or a node waits --------------------------------------------------------------------
+# These yield the period that does not count toward the wait.
+
+
+@excuses("wait", "not ready")
+def recovering_from_fault(history, processes, sent=None):
+    """The consumer, or the publisher, crashed or was cut off."""
+    touched = [*processes, *([sent.publisher] if sent else [])]
+    for fault in events.crashes_of(touched) + events.partitions_of(history, touched):
+        healed_at = min(
+            (each.healed_at for each in history.partitions if each.began_at == fault.began_at),
+            default=fault.ended_at,
+        )
+        yield attrs.evolve(fault, ended_at=healed_at + RECOVERY_S)
+
+
+@excuses("wait", "stream blocked")
+def behind_a_gap_or_key(history, receivers, sent):
+    """The message waits for its key, or with FIFO for an earlier one that a fault has lost."""
+    awaited = [sent] if sent.id in history.audiences else []
+    if "fifo" in history.plan and receivers[0].role != WITNESS and sent.id is not None:
+        arrived = {number for each in receivers for number in each.arrivals}
+        awaited += [each for each in _predecessors(history, sent) if each.number not in arrived]
+        awaited += [
+            each
+            for each in history.unnumbered
+            if each.publisher.name == sent.publisher.name and each.position < sent.position
+        ]
+    # After gap_timeout, a private message can wait as long again for its key.
+    timeout_s = history.plan.cache_ttl_s * (2 if "private" in history.plan else 1)
+    for each in awaited:
+        for use in uses("not received", history, receivers, each):
+            since = max(events.due_at(history, each, receivers)[0], sent.began_at)
+            yield attrs.evolve(use.event, began_at=sent.began_at, ended_at=since + timeout_s)
+
+
+@excuses("wait")
+def poison_suspects_ran_alone(history, receivers, sent):
+    """After a second failure of a replica, the jobs that it had taken over run alone."""
+    if receivers[0].role == "worker":
+        faults = events.crashes_of(receivers) + events.partitions_of(history, receivers)
+        for fault in sorted(faults, key=lambda each: each.began_at)[1:]:
+            yield attrs.evolve(fault, ended_at=fault.ended_at + RECOVERY_S + SUSPECTS_S)
+
+
+@excuses("wait")
+def publisher_was_down(history, receivers, sent):
+    """The only holder of a message had stopped, and returned with its store."""
+    if history.plan.has_store(sent.publisher.name) and sent.publisher.role != "worker":
+        is_cut_off = any(each.is_fault for each in events.due_at(history, sent, receivers)[1])
+        is_kept = receivers[0].role == "worker" and keepers.blackouts_after(history, sent)
+        if is_cut_off or is_kept:
+            yield from events.downtimes_of(history, history.processes_of(sent.publisher.name))
+
+
+# --- a node is not healthy ------------------------------------------------------------------------
+
+
+@excuses("health")
+def policy_still_denies(history, sample, reason):
+    """A reader lacks `read`, or the node is revoked."""
+    process = sample.process
+    if process.identity in history.revoked:
+        yield Event("revocation", [process.name], history.revoked[process.identity], inf)
+    for (name, topic), denials in history.denials.items():
+        if name == process.name and f"'{topic}'" in reason:
+            yield from (each for each in denials if each.overlaps(sample.at, sample.at))
+
+
+@excuses("health")
+def key_is_lost(history, sample, reason):
+    """A keeper retains, or a reader still waits for, a message whose key nobody can give it."""
+    process = sample.process
+    for sent in history.sent:
+        audience = history.audiences.get(sent.id)
+        waits_until = max(sent.began_at, process.started_at) + history.plan.cache_ttl_s + SPREAD_S
+        is_awaited = f"the key of '{sent.topic}'" in reason and sample.at < waits_until
+        is_kept = sent.publisher.name == process.name and f"group '{GROUP}'" in reason
+        if audience is None or not (is_awaited or is_kept):
+            continue
+        if not any(sent.number in each.arrivals for each in history.processes):
+            for use in uses("not received", history, [process], sent):
+                yield attrs.evolve(use.event, ended_at=inf if is_kept else waits_until)
+        # Only the process that published it could say that it predates this reader's permission.
+        if is_awaited and process.identity not in audience and sent.publisher.ended_at < inf:
+            yield Event("denial", [process.name], sent.began_at, waits_until)
+
+
+@excuses("health")
+def network_has_no_path(history, sample, reason):
+    """The plan's hub is all that connects some nodes."""
+    name = sample.process.name
+    is_about_links = reason.startswith("connected to only") or "no other member can dial" in reason
+    is_about_group = f"'{GROUP}'" in reason and not has_path(history.plan, name, "worker")
+    if history.plan.has_hub and (is_about_links or is_about_group):
+        yield Event("no path", [name], 0.0, inf)
+
+
+@excuses("no alarm")
+def keeper_never_met_a_replica(history, sample, sent):
+    """A keeper learns of a group only from a live replica."""
+    name = sample.process.name
+    processes = keepers.processes_of(history, name, sent)
+    if not has_path(history.plan, name, "worker"):
+        yield Event("no path", [name], 0.0, inf)
+    elif not keepers.knows_group(history, name, processes, sample.at):
+        yield Event("no replica", [name], sample.process.started_at, sample.at)
+
+
+# --- a call fails ---------------------------------------------------------------------------------
+
+
+@excuses("request")
+def caller_or_server_failed(history, request):
+    """The caller, or a server that it chose, crashed or was cut off."""
+    touched = [each for each in history.processes if each.name in request.servers]
+    touched.append(request.caller)
+    for partition in events.partitions_of(history, touched):
+        if partition.overlaps(request.began_at - SPREAD_S, request.ended_at):
+            yield partition
+    for crash in events.crashes_of(touched):
+        if crash.overlaps(request.began_at - RECOVERY_S, request.ended_at):
+            yield crash
+    for identity, revoked_at in history.revoked.items():
+        if identity in request.servers and revoked_at < request.ended_at:
+            yield Event("revocation", [identity], revoked_at, inf)
+
+
+@excuses("confirmation")
+def publisher_or_replica_failed(history, confirmation):
+    """`accepted_by` timed out while the publisher or a replica was away."""
+    sent = confirmation.sent
+    first, last = sent.began_at, sent.accepted_at + confirmation.timeout_s
+    touched = [sent.publisher, *history.processes_of(GROUP)]
+    if not has_path(history.plan, sent.publisher.name, "worker"):
+        yield Event("no path", [sent.publisher.name], 0.0, inf)
+    for event in [*events.blackouts_of(history), *events.partitions_of(history, touched)]:
+        if event.overlaps(first - SPREAD_S, last):
+            yield event
+    for crash in events.crashes_of(touched):
+        if crash.overlaps(first - RECOVERY_S, last):
+            yield crash
+    if sent.publisher.stopping_at < last:
+        yield events.end_of(sent.publisher)
+
+
+# --- a change to a map is lost --------------------------------------------------------------------
+
+
+@excuses("lost write")
+def holders_lost_their_files(history, write):
+    """The author crashed, stopped while it was cut off, or got an old file."""
+    yield from _ends_before_spreading(history, write.author, write.at)
+    if write.author.crashed_at < write.at + SPREAD_S:
+        yield events.crash_of(write.author)
+    for restore in history.restores:
+        if write.author.name in restore.names and restore.overlaps(write.at - 1.0, write.at + 1.0):
+            yield restore

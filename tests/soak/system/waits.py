@@ -1,0 +1,124 @@
+"""Rule 4: a message starts, and a node becomes ready, within 15 s.
+
+A message waits while its key is free and its consumer has a free slot. A group assigns each job to
+one replica, so the slots that count are those of the replica that ran it. Before that replica was
+ready, they are those of every replica.
+"""
+
+import itertools
+from collections import defaultdict
+from math import inf
+
+import attrs
+
+from tests.soak.system.exemptions import Finding, uses
+from tests.soak.system.history import GROUP, WITNESS, Process, Sent
+from tests.soak.system.losses import owed_to
+from tests.soak.system.plan import READER_CONCURRENCY
+
+MAX_WAIT_S = 15.0
+
+
+@attrs.define
+class Turn:
+    """The time for which a message holds a slot and its key, through all of its attempts."""
+
+    sent: Sent
+    process: Process
+    started_at: float
+    ended_at: float
+    is_repeat: bool
+
+
+def check_waits(history):
+    for consumer in history.consumers():
+        receivers = history.processes_of(consumer)
+        turns = turns_of(history, consumer)
+        full = {process: _when_full(history, process, turns) for process in receivers}
+        absent = list(_gaps([(each.ready_at, each.served_until) for each in receivers], 0.0, inf))
+        owed = set(owed_to(history, consumer))
+        is_keyed = "keys" in history.plan and consumer not in (WITNESS, "reader-1")
+        freed_at = defaultdict(float)
+        for turn in turns:
+            sent, process = turn.sent, turn.process
+            key = sent.key if is_keyed else sent.number
+            since = max(sent.accepted_at, freed_at[key])
+            freed_at[key] = max(freed_at[key], turn.ended_at)
+            if turn.is_repeat or sent not in owed or turn.started_at - since <= MAX_WAIT_S:
+                continue
+            busy = absent + full[process]
+            for first, last in itertools.chain(*full.values()):
+                busy.append((first, min(last, process.ready_at)))
+            text = f"{sent} could start at {since:.3f}, and did at {turn.started_at:.3f}"
+            found = uses("wait", history, receivers, sent)
+            yield from _judge(f"{text} on {process.name}", since, turn.started_at, busy, found)
+
+
+def check_readiness(history):
+    for process in history.processes:
+        if process.identity not in history.revoked:
+            last = min(process.ready_at, process.served_until)
+            text = f"{process.name} was not ready from {process.started_at:.3f} to {last:.3f}"
+            found = uses("not ready", history, history.processes_of(process.consumer))
+            yield from _judge(text, process.started_at, last, [], found)
+
+
+def _judge(text, first, last, busy, found):
+    """Yield a finding if the wait is too long, with the exemption that makes it short enough."""
+    if _free_s(busy, first, last) <= MAX_WAIT_S:
+        return
+    for use in found:
+        busy.append((use.event.began_at, use.event.ended_at))
+        if _free_s(busy, first, last) <= MAX_WAIT_S:
+            yield Finding("waits are bounded", text, use)
+            return
+    yield Finding("waits are bounded", f"{text}: {_free_s(busy, first, last):.1f} s unexplained")
+
+
+def turns_of(history, consumer):
+    turns = []
+    for calls in history.calls[consumer].values():
+        latest = {}
+        is_done = False
+        for call in calls:
+            if call.attempt > 1 and call.process in latest:
+                latest[call.process].ended_at = call.ended_at
+            else:
+                turn = Turn(call.sent, call.process, call.started_at, call.ended_at, is_done)
+                latest[call.process] = turn
+                turns.append(turn)
+            is_done = is_done or history.is_final(call)
+    return sorted(turns, key=lambda turn: turn.started_at)
+
+
+def _when_full(history, process, turns):
+    """Return the periods in which all slots of a process were taken."""
+    slots = history.plan.concurrency if process.consumer == GROUP else READER_CONCURRENCY
+    changes = []
+    for turn in turns:
+        if turn.process is process:
+            changes += [(turn.started_at, 1), (turn.ended_at, -1)]
+    periods = []
+    running = 0
+    for (at, change), (next_at, _) in itertools.pairwise(sorted(changes)):
+        running += change
+        if running >= slots:
+            periods.append((at, next_at))
+    return periods
+
+
+def _gaps(periods, first, last):
+    """Yield the parts of the time from `first` to `last` that no period covers."""
+    for began_at, ended_at in sorted(periods):
+        if began_at >= last:
+            break
+        if began_at < ended_at:
+            if first < began_at:
+                yield first, began_at
+            first = max(first, ended_at)
+    if first < last:
+        yield first, last
+
+
+def _free_s(busy, first, last):
+    return sum(ended_at - began_at for began_at, ended_at in _gaps(busy, first, last))
