@@ -254,3 +254,39 @@ async def test_resumed_subscriber_does_not_wait_for_epochs_that_it_has_handled()
         assert list(filter(None, reader.received)) == [b"first", b"second", b"third"]
         await asyncio.sleep(SETTLE_S)
         assert reader.alarms == []
+
+
+@virtual
+async def test_durable_iterator_gets_no_gap_when_its_node_stops():
+    async with cluster(2, config=CONFIG) as net:
+        net.delay(0.05, net[1])
+        store = MemoryStore()
+        items = []
+        for is_first in (True, False):
+            async with net.node("r", store=store) as node:
+                subscription = node.subscribe(order="fifo", ack="manual", name="audit")
+                await asyncio.sleep(3 if is_first else SETTLE_S)
+                if is_first:
+                    sending = await publish_large_then_small(net[1])
+                    await asyncio.sleep(0.1)
+            items += [item async for item in subscription]
+        await sending
+        assert [getattr(item, "payload", item) for item in items] == [LARGE, b"small"]
+
+
+@virtual
+async def test_large_message_that_never_completes_is_not_reported_as_late():
+    async with cluster(2, config=CONFIG) as net:
+        reader = Reader(net)
+        async with net.node("r", delegate=reader) as node:
+            subscription = node.subscribe(order="fifo", gap_timeout=2)
+            await asyncio.sleep(3)
+            inside.publisher(net[1])._may_send_chunk = partial(next_of, iter(range(5)))
+            sending = await publish_large_then_small(net[1])
+            await asyncio.sleep(1)
+            net.crash(net[1])
+            sending.cancel()
+            await asyncio.sleep(SETTLE_S)
+            assert isinstance(await anext(subscription), Gap)
+        assert "chunks_dropped_time" in reader.alarms
+        assert "order_late" not in reader.alarms
