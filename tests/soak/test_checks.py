@@ -328,9 +328,8 @@ def test_request_may_fail_only_across_sites(caller, violated):
 
 
 @pytest.mark.parametrize(("at", "violated"), [(3.0, []), (6.0, ["key order"])])
-def test_hub_excuses_key_order_only_while_fifo_waits_after_a_start(at, violated):
-    story = Story("sites groups keys fifo", "worker#1")
-    story.call("worker#1", story.publish(0.0), 0.0)
+def test_fifo_excuses_key_order_only_just_after_a_start(at, violated):
+    story = Story("groups keys fifo", "worker#1")
     story.call("worker#1", story.publish(at), 12.0)
     story.call("worker#1", story.publish(at + 1.0, "api-2"), 10.0)
     assert story.violated == violated

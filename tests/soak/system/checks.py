@@ -23,7 +23,7 @@ from math import inf
 
 import attrs
 
-from tests.soak.system import keepers, losses, order, waits
+from tests.soak.system import events, keepers, losses, order, waits
 from tests.soak.system.exemptions import RECOVERY_S, Finding, first_use
 from tests.soak.system.history import GROUP, SPREAD_S
 from tests.soak.system.sites import has_path, serves_requests
@@ -82,8 +82,13 @@ def must_succeed(history, request):
     has_server = any(
         serves_requests(history.plan, each)
         and has_path(history.plan, request.caller.name, each.name)
+        and request.ended_at < history.revoked.get(each.identity, inf)
         and each.ready_at + ADVERTISEMENT_S < request.began_at
         and request.ended_at <= each.served_until
+        and not any(
+            partition.overlaps(request.began_at - SPREAD_S, request.ended_at)
+            for partition in events.partitions_of(history, [each])
+        )
         for each in history.processes
     )
     return has_server and request.ended_at <= request.caller.stopping_at

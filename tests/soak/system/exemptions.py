@@ -14,7 +14,7 @@ import attrs
 from tests.soak.system import events, keepers
 from tests.soak.system.history import ALWAYS, GROUP, SPREAD_S, WITNESS, Event
 from tests.soak.system.plan import LARGE_BYTES
-from tests.soak.system.sites import HUB, has_path
+from tests.soak.system.sites import has_path
 
 # The figures of the manual.
 REPEATED_WORK_S = 0.3  # of a crashed replica
@@ -514,26 +514,14 @@ def _predecessors(history, sent):
 
 
 @excuses("overtaken")
-def fifo_waited_for_neighbor(history, done, overtaker):
-    """FIFO holds a process's first message back for 5 s if a neighbor does not respond."""
+def fifo_looked_for_earlier_process(history, done, overtaker):
+    """For up to 5 s after a start, FIFO holds back the first messages of a publisher's process."""
     if "fifo" not in history.plan or _is_ordered_by_publisher(history, done, overtaker):
         return
-    sent = done.sent
-    silences = events.partitions_of(history, history.processes)
-    silences += [
-        attrs.evolve(crash, ended_at=crash.ended_at + RECOVERY_S)
-        for crash in events.crashes_of(history.processes)
-    ]
-    if history.plan.has_hub:  # the neighbors at another site never respond
-        silences.append(Event("no path", [HUB], 0.0, inf))
-    for process in (sent.publisher, *history.processes_of(GROUP)):
-        held = (each.began_at for each in history.sent if each.publisher is sent.publisher)
-        first_at = min((at for at in held if at >= process.started_at), default=inf)
-        last = max(first_at, process.ready_at) + FIFO_WAIT_S + history.delay_s
-        if sent.began_at < last and first_at < overtaker.sent.began_at < last:
-            for silence in silences:
-                if silence.overlaps(process.started_at, last):
-                    yield Event(silence.kind, [*silence.names, process.name], first_at, last)
+    for process in (done.sent.publisher, *history.processes_of(GROUP)):
+        last = process.ready_at + FIFO_WAIT_S + history.delay_s
+        if process.started_at < overtaker.sent.began_at < min(last, process.ended_at):
+            yield attrs.evolve(events.start_of(process), ended_at=last)
 
 
 @excuses("overtaken")
@@ -658,6 +646,16 @@ def key_is_lost(history, sample, reason):
         # Only the process that published it could say that it predates this reader's permission.
         if is_awaited and process.identity not in audience and sent.publisher.ended_at < inf:
             yield Event("denial", [process.name], sent.began_at, waits_until)
+
+
+@excuses("health")
+def member_was_not_replaced(history, sample, reason):
+    """Fewer replicas run than before a crash, so one is still missing."""
+    replicas = history.processes_of(GROUP)
+    remaining_count = sum(each.is_serving for each in replicas)
+    for crash in events.crashes_of(replicas) if reason.startswith("this node has lost") else ():
+        if remaining_count < sum(events.is_running(each, crash) for each in replicas):
+            yield attrs.evolve(crash, ended_at=inf)
 
 
 @excuses("health")

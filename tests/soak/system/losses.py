@@ -65,7 +65,7 @@ def check_reports(history):
             has_ledger = reason in keepers.REASONS and history.plan.has_store(process.name)
             reporter = process.name if has_ledger else process
             text = f"{process.name} reports {count} {reason} at {at:.3f}"
-            if reason in REJECTIONS or process.identity in history.revoked:
+            if reason in REJECTIONS or history.revoked.get(process.identity, inf) < at:
                 yield Finding(
                     "reports are true", text, first_use("rejection", history, process, at)
                 )
