@@ -108,7 +108,12 @@ DURABLE_FEATURES = {
     "keeper": Feature(0.35, "a named keeper with a store", needs=("durable",)),
     "receipts": Feature(0.6, "publishers call accepted_by()", needs=("durable",)),
     "all_stop": Feature(0.6, "all replicas stop, and are replaced", needs=("durable",)),
-    "all_crash": Feature(0.6, "all replicas crash, and are replaced", needs=("durable",)),
+    "all_crash": Feature(
+        0.6,
+        "all replicas crash, and are replaced",
+        needs=("durable",),
+        excludes=("old_backlog",),  # which slows failure detection down
+    ),
     "keeper_faults": Feature(
         0.5, "keepers restart or crash while no replica runs", needs=("durable",)
     ),
