@@ -16,7 +16,7 @@ from plumtree_quic.messages.groups import ForwardedBundle, Process
 from plumtree_quic.messages.keepers import Answer, Offer
 from plumtree_quic.node.keepers.archive import Archive
 from plumtree_quic.proto.groups.forwarder import PAGE_BYTES
-from plumtree_quic.proto.keepers.kept_group import KeptGroup
+from plumtree_quic.proto.keepers.kept_group import FIRST_CALL_TIMEOUT_S, KeptGroup
 from plumtree_quic.store.contract import StoredBundle
 
 # Keeps the calls below the replica's rate limit, however often `wake` is set.
@@ -53,6 +53,9 @@ class Courier:
                         await self._send(*target, [])
                 except PlumtreeError:
                     group.on_failure(target[0], time.monotonic())
+            if (lift := group.take_lift()) is not None:
+                with contextlib.suppress(PlumtreeError):  # the barriers then time out
+                    await self._call(group.ledger.handler, *lift, FIRST_CALL_TIMEOUT_S)
             delay_s = group.delay_s
             await asyncio.sleep(MIN_INTERVAL_S)
             if delay_s > 0:

@@ -121,6 +121,8 @@ class KeptGroup:
     others: OtherKeepers = attrs.field(factory=OtherKeepers)
     uncovered_streams: list[Process] = attrs.field(factory=list)
     _visit: _Visit | None = None
+    # An earlier visit, whose replica still holds back messages for this keeper.
+    _unlifted: _Visit | None = None
     _failing_since: float = inf
     _sweep_at: float = attrs.field(init=False)
     # As of the last sweep: the messages that nobody had, and each stream's oldest that no replica
@@ -178,6 +180,8 @@ class KeptGroup:
         if visit is None or self.replicas.get(visit.target) is not visit.session:
             visit = None
         if visit is None or ranks[visit.target] != best:
+            if visit is not None and visit.barriers:
+                self._unlifted = visit
             visit = self._visit = self._begin([each for each in ranks if ranks[each] == best], now)
         if visit and self._needs_call(visit):
             return visit.target, visit.session.node_id
@@ -262,6 +266,20 @@ class KeptGroup:
             marks=() if visit.is_greeted else ledger.worst_marks(),
         )
         return visit.offer
+
+    def take_lift(self) -> tuple[Process, NodeId, Offer] | None:
+        """Return a call that lifts the barriers at an earlier target, once they are not needed.
+
+        That replica passes them on, so they would hold up all replicas until they time out.
+        """
+        former = self._unlifted
+        visit = self._visit
+        if former is None or visit is None or not visit.is_greeted or visit.barriers:
+            return None
+        self._unlifted = None
+        if former.target not in self.replicas or former.target == visit.target:
+            return None
+        return former.target, former.session.node_id, Offer(receiver_epoch=former.target[1])
 
     def on_answer(self, offer: Offer, answer: Answer, now: float) -> None:
         """Apply an answer, unless the keeper has turned away from that replica meanwhile."""

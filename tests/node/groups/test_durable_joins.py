@@ -141,3 +141,16 @@ async def test_declined_message_is_lost_if_it_is_older_than_the_named_keeper(is_
         await asyncio.sleep(12)
         outcome = (shop.calls, shop.losses["group_dropped_declined"])
         assert outcome == (([], 1) if is_keeper_late else ([0], 0))
+
+
+@pytest.mark.parametrize("drained", [0, 1])
+@virtual
+async def test_new_keeper_that_meets_a_draining_replica_holds_up_no_job(drained):
+    async with cluster(1) as net:
+        shop = Shop(net)
+        replicas = await shop.add(2)
+        await replicas[drained].node.drain()
+        await shop.open(store=None)
+        await shop.publish(20, interval_s=0.1)
+        await asyncio.sleep(1)
+        assert shop.missing == []
