@@ -1,8 +1,8 @@
 """Leaves the messages that a stopping node cannot deliver yet to its next process.
 
 They are incomplete, wait for a key, or are held back by a FIFO subscription. With a store, the
-bookmark rewinds the subscribers to them. Without one, the LEFT update asks peers to resend them.
-Messages that have waited so long that they may be lost anyway are reported instead.
+bookmark rewinds the subscribers to them. Unless that store is on disk, the LEFT update asks peers
+to resend them. Messages that have waited so long that they may be lost anyway are reported instead.
 """
 
 import time
@@ -34,6 +34,8 @@ class Undelivered:
 
     _delivery: Delivery
     _has_store: bool
+    # Whether the store, and so the bookmark, outlives this process.
+    is_durable: bool
     # When the oldest message that `suspend` has discarded arrived.
     _since: float = inf
     _suspended_count: int = 0
@@ -113,10 +115,10 @@ class Undelivered:
     def finish(self, *, is_announced: bool) -> None:
         """Discard what the next process will get. `is_announced` is whether peers saw the leave."""
         delivery = self._delivery
+        if not (is_announced or self.is_durable):
+            delivery.subscriptions.count_gaps(self._suspended_count)
+            return
         if not self._has_store:
-            if not is_announced:
-                delivery.subscriptions.count_gaps(self._suspended_count)
-                return
             for subscription in delivery.subscriptions.ordered():
                 self.suspend(subscription)
         if not self._lacks_key():

@@ -1,6 +1,7 @@
 """Joins, leaves and restarts lose nothing and report nothing. These tests run in virtual time."""
 
 import asyncio
+import time
 from functools import partial
 
 import pytest
@@ -150,7 +151,7 @@ async def test_expired_start_of_a_large_message_is_a_loss_only_after_a_restart(h
 @stores
 @pytest.mark.parametrize("topic", ["news", "pay.eu"])
 @virtual
-async def test_large_message_that_its_publisher_abandons_is_no_loss(has_store, topic):
+async def test_large_message_that_its_publisher_abandons_is_no_loss(has_store, topic, caplog):
     config = PlumtreeConfig.lan(max_message_size=len(LARGE), shutdown_timeout=2)
     async with cluster(1, config=config, policy=POLICY) as net:
         present = await Reader(net, "r", has_store=has_store).start()
@@ -165,6 +166,7 @@ async def test_large_message_that_its_publisher_abandons_is_no_loss(has_store, t
             await sending
         await asyncio.sleep(1)
         assert present.received == [b"small"]
+        assert "a large message is still being sent" in caplog.text
         await publisher.start(settle_s=3)
         await publisher.node.broadcast(b"later", topic)
         await absent.start(settle_s=SETTLE_S)
@@ -290,3 +292,40 @@ async def test_large_message_that_never_completes_is_not_reported_as_late():
             assert isinstance(await anext(subscription), Gap)
         assert "chunks_dropped_time" in reader.alarms
         assert "order_late" not in reader.alarms
+
+
+async def stop_while_a_key_is_missing(net, reader, *, is_cut_off=False):
+    drop_keys(reader.node)
+    await net[0].broadcast(b"4.20", "pay.eu")
+    await net[0].broadcast(b"public", "news")
+    await asyncio.sleep(2)
+    if is_cut_off:
+        net.partition(reader.node)
+    await reader.leave()
+
+
+@pytest.mark.parametrize("is_cut_off", [False, True])
+@virtual
+async def test_store_in_memory_is_not_relied_on_across_a_restart(is_cut_off):
+    async with cluster(1, config=CONFIG, policy=POLICY) as net:
+        reader = await Reader(net, has_store=True).start(settle_s=3)
+        await stop_while_a_key_is_missing(net, reader, is_cut_off=is_cut_off)
+        if is_cut_off:
+            assert {"sealed_unreadable", "order_gaps"} <= set(reader.alarms)
+        else:
+            reader.store = MemoryStore()
+            await reader.start(settle_s=SETTLE_S)
+            assert (reader.received, reader.alarms) == ([b"4.20", b"public"], [])
+
+
+@virtual
+async def test_subscriber_that_chooses_its_own_start_reports_what_it_cannot_finish():
+    async with cluster(1, config=CONFIG, policy=POLICY) as net:
+        reader = Reader(net)
+        reader.node = net.node("r", store=MemoryStore(), delegate=reader)
+        reader.node.subscriber("**", reader.handle, order="fifo", since=time.time())
+        await reader.node.start()
+        await asyncio.sleep(3)
+        await stop_while_a_key_is_missing(net, reader)
+        assert reader.received == [b"public"]
+        assert "sealed_unreadable" in reader.alarms
