@@ -14,6 +14,9 @@ from plumtree_quic.messages.signed import SignatureAlgorithm
 MAX_AUDIENCE_BYTES = 16_384
 """The limit on a policy's reader patterns, at 3 bytes each plus their length."""
 
+OUTSIDE_AUDIENCE_SINCE = (1, 5)
+"""The minimum wire version of a link for `KeyReply.is_outside_audience`."""
+
 KeyRef = tuple[MemberKey, bytes]
 """Identifies a topic key: (its origin, key ID)."""
 
@@ -83,11 +86,18 @@ class KeyRequest:
 
 @attrs.frozen
 class KeyReply:
-    """The reply to a KeyRequest: the encoded `Grant`, or empty if the request is refused."""
+    """The reply to a KeyRequest.
+
+    Attributes:
+        grant: the encoded `Grant`, or empty if the request is refused.
+        is_outside_audience: in a refusal by the key's origin, its current policy admits the
+            requester, and only the key's audience does not. Since version 1.5.
+    """
 
     origin: MemberKey
     key_id: bytes
     grant: bytes = attrs.field(repr=False)
+    is_outside_audience: bool = False
 
 
 @attrs.frozen

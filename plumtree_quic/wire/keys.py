@@ -14,6 +14,8 @@ from plumtree_quic.wire.values import (
 
 SECRET_BYTES = 32
 TOPIC_KEY_ID_BYTES = 32
+# Takes the place of the grant in a KeyReply. A grant is an array, so it never starts with this.
+_OUTSIDE_AUDIENCE = b"\x01"
 MAX_GRANT_BYTES = 17_408
 # A key frame starts with its type byte, the origin's member key and the key ID.
 _ORIGIN_END = 17
@@ -47,8 +49,16 @@ def decode_key_request(body: bytes) -> KeyRequest:
     return KeyRequest(read_key(body[1:_ORIGIN_END]), key_id)
 
 
+def pack_key_reply(reply: KeyReply) -> bytes:
+    """Encode a KeyReply frame, without its type."""
+    outcome = _OUTSIDE_AUDIENCE if reply.is_outside_audience else reply.grant
+    return reply.origin + reply.key_id + outcome
+
+
 def decode_key_reply(body: bytes) -> KeyReply:
     """Decode a KeyReply frame, but not its grant. Raises WireError."""
     request = decode_key_request(body[:_KEY_ID_END])
     grant = read_bytes(body[_KEY_ID_END:], 0, MAX_GRANT_BYTES)
+    if grant == _OUTSIDE_AUDIENCE:
+        return KeyReply(request.origin, request.key_id, b"", is_outside_audience=True)
     return KeyReply(request.origin, request.key_id, grant)

@@ -289,6 +289,7 @@ STREAMS: dict[str, tuple[Frame, ...]] = {
         KeyReply(*TOPIC_KEY.ref, GRANT),
         KeyReply(*TOPIC_KEY.ref, b""),
     ),
+    "key outside its audience": (KeyReply(*TOPIC_KEY.ref, b"", is_outside_audience=True),),
     "relayed keys": (
         RelayedKeyRequest(KEY_REQUEST, KEY_A, 11),
         RelayedKeyRequest(KEY_REQUEST, None, 0),

@@ -47,13 +47,7 @@ def assert_passed(outcome):
 
 
 @pytest.mark.parametrize("seed", rest_slow(range(3)))
-@pytest.mark.parametrize(
-    "name",
-    [
-        *(name for name in SCENARIOS if name != "key_withheld"),
-        pytest.param("key_withheld", marks=pytest.mark.xfail(run=False)),
-    ],
-)
+@pytest.mark.parametrize("name", SCENARIOS)
 def test_scenario_keeps_every_invariant(name, seed):
     outcome = run_scenario(name, seed)
     assert_passed(outcome)

@@ -90,7 +90,7 @@ class KeyClient:
     deadline: float = inf
     waiting: WaitingBundles = attrs.field(factory=WaitingBundles)
     _fetcher: KeyFetcher = attrs.field(init=False)
-    # See `is_foreign`. The value is whether the key's origin has refused it.
+    # See `is_foreign`. The value is whether the key's origin has said so.
     _foreign_keys: FairMap[KeyRef, bool] = attrs.field(
         factory=lambda: FairMap(MAX_FOREIGN_KEYS_BYTES)
     )
@@ -134,7 +134,8 @@ class KeyClient:
         """Whether a key's messages were never meant for this node.
 
         A new `read` rule is not retroactive. So that is the case if the messages arrived while this
-        node could not read their topic, or if their origin has the same policy and still refuses.
+        node could not read their topic, or if their origin says that only the audience of the key
+        excludes this node.
         """
         return self._foreign_keys.get(ref) is not None
 
@@ -147,11 +148,11 @@ class KeyClient:
             if self._admission.policy.may_read(local_id, topic):
                 self._foreign_keys.discard(ref)
             else:
-                self._mark_foreign(ref, origin, is_refused=False)
+                self._mark_foreign(ref, origin, is_confirmed=False)
 
-    def _mark_foreign(self, ref: KeyRef, origin: NodeId, *, is_refused: bool) -> None:
+    def _mark_foreign(self, ref: KeyRef, origin: NodeId, *, is_confirmed: bool) -> None:
         self._foreign_keys.discard(ref)
-        self._foreign_keys.add(ref, is_refused, origin.identity, FOREIGN_KEY_BYTES)
+        self._foreign_keys.add(ref, is_confirmed, origin.identity, FOREIGN_KEY_BYTES)
         self._fetcher.on_foreign(ref)
 
     def defer(self, stored: StoredBundle) -> set[str]:
@@ -277,10 +278,8 @@ class KeyClient:
             self._release(self.waiting.resolve(ref))
             self._server.on_fetched(key)
         elif peer == origin:
-            core = self._driver.core
-            record = core.record_of(origin)
-            if record is not None and record.policy_digest == core.record.policy_digest != b"":
-                self._mark_foreign(ref, origin, is_refused=True)
+            if reply.is_outside_audience:
+                self._mark_foreign(ref, origin, is_confirmed=True)
             self._fetcher.on_refused(ref, now)
             self._release(self.waiting.resolve(ref))
 

@@ -6,11 +6,11 @@ from plumtree_quic.driver.auth.admission import Admission
 from plumtree_quic.driver.auth.sealer import Sealer
 from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages.keys import KeyRef, KeyReply, KeyRequest
+from plumtree_quic.messages.keys import OUTSIDE_AUDIENCE_SINCE, KeyRef, KeyReply, KeyRequest
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.security.private import key_wrap
 from plumtree_quic.security.private.keyring import Keyring, TopicKey
-from plumtree_quic.security.private.release import release_refusal
+from plumtree_quic.security.private.release import OUTSIDE_AUDIENCE, release_refusal
 
 # How many of a peer's requests for unknown keys are remembered. The peer repeats the others.
 MAX_DEFERRED_REQUESTS = 256
@@ -78,4 +78,15 @@ class KeyServer:
             self._sealer.on_granted(key.ref, link)
         # A link outlives its peer's CA by a grace period. The peer asks again on a new link.
         elif is_trusted:
-            link.send(KeyReply(*key.ref, b""))
+            may_explain = link.version >= OUTSIDE_AUDIENCE_SINCE
+            is_outside_audience = may_explain and self._is_outside_own_audience(peer, key)
+            link.send(KeyReply(*key.ref, b"", is_outside_audience))
+
+    def _is_outside_own_audience(self, peer: NodeId, key: TopicKey) -> bool:
+        """Whether this node created a key, and only the key's audience excludes a trusted peer."""
+        if key.origin != self._driver.core.local_id:
+            return False
+        policy = self._admission.policy
+        topics = key.distinct_topics(policy)
+        reason = release_refusal(peer, key.audience, topics, policy, is_trusted=True)
+        return reason == OUTSIDE_AUDIENCE

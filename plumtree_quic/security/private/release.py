@@ -7,6 +7,9 @@ from plumtree_quic.messages.keys import Audience
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.rules import is_in_audience
 
+# This reason is given only if no other applies.
+OUTSIDE_AUDIENCE = "it is not in the key's audience"
+
 
 def release_refusal(
     member: NodeId, audience: Audience, topics: Iterable[str], policy: Policy, *, is_trusted: bool
@@ -23,4 +26,4 @@ def release_refusal(
         return "its certificate is not trusted"
     if not (policy.may_join(member) and all(policy.may_read(member, each) for each in topics)):
         return "denied by policy"
-    return "" if is_in_audience(member, audience) else "it is not in the key's audience"
+    return "" if is_in_audience(member, audience) else OUTSIDE_AUDIENCE

@@ -6,8 +6,11 @@ import contextlib
 import pytest
 
 from plumtree_quic import MemoryStore, PlumtreeConfig
+from plumtree_quic.messages.keys import KeyReply, KeyRequest
+from plumtree_quic.messages.membership import Records
 from plumtree_quic.testing import cluster
-from tests.rigs.private import drop_keys, payloads, policy_text, take_all, virtual
+from tests.rigs import inside
+from tests.rigs.private import drop_keys, filter_frames, payloads, policy_text, take_all, virtual
 
 CONFIG = PlumtreeConfig.lan(max_message_size=1 << 20)
 WAIT_S = CONFIG.message_cache_ttl + 15
@@ -83,6 +86,75 @@ async def test_key_that_was_meant_for_a_new_reader_is_still_a_loss(policy, size)
         await publisher.broadcast(bytes(size), "pay.eu")
         ((first, _),) = payloads(await take_all(replay, 2 * WAIT_S))
         assert (first, reader.stats()["sealed_unreadable"]) == (2, 1)
+
+
+@small_and_large
+@virtual
+async def test_refusal_that_overtakes_the_publishers_new_policy_is_a_loss(policy, tmp_path, size):
+    own_policy = tmp_path / "own.toml"
+    for path in (policy, own_policy):
+        path.write_text(policy_text("psr"))
+    async with cluster(0, config=CONFIG, policy=policy) as net:
+        publisher = net.node("p", policy=own_policy)
+        await publisher.start()
+        reader = await start(net, "r")
+        messages = reader.subscribe("pay.eu", order="fifo")
+        filter_frames(reader, lambda _, frame: type(frame) is not Records)
+        own_policy.write_text(policy_text("ps"))
+        await asyncio.sleep(5)
+        await publisher.broadcast(bytes(size), "pay.eu")
+        await publisher.broadcast(b"public", "news")
+        ((first, _),) = payloads(await take_all(messages))
+        assert len({member.policy_digest for member in reader.members()}) == 1
+        assert (first, reader.stats()["sealed_unreadable"]) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    ("holder_name", "readers", "version", "is_explained"),
+    [
+        ("p", "psr", (1, 5), True),
+        ("p", "psr", (1, 4), False),
+        ("p", "ps", (1, 5), False),
+        ("s", "psr", (1, 5), False),
+    ],
+    ids=["origin", "older link", "denied by policy", "another holder"],
+)
+@virtual
+async def test_only_the_origin_says_that_the_audience_alone_excludes_a_reader(
+    policy, holder_name, readers, version, is_explained
+):
+    async with cluster(0, config=CONFIG, policy=policy) as net:
+        nodes = {name: await start(net, name) for name in "psr"}
+        holder = nodes[holder_name]
+        reader = nodes["r"]
+        await nodes["p"].broadcast(b"old", "pay.eu")
+        await asyncio.sleep(1)
+        policy.write_text(policy_text(readers))
+        await asyncio.sleep(5)
+        (key,) = inside.driver(holder).keyring._keys.values()
+        replies = []
+        filter_frames(reader, lambda _, frame: type(frame) is not KeyReply or replies.append(frame))
+        inside.link(holder, reader.id).version = version
+        inside.link(reader, holder.id).send(KeyRequest(*key.ref))
+        await asyncio.sleep(1)
+        assert replies == [KeyReply(*key.ref, b"", is_explained)]
+
+
+@pytest.mark.threat("policy")
+@virtual
+async def test_another_member_cannot_declare_a_key_foreign(policy):
+    """A member that says that a reader is outside a key's audience cannot hide the loss."""
+    async with cluster(0, config=CONFIG, policy=policy) as net:
+        await grant(policy)
+        publisher, other, reader = [await start(net, name) for name in "psr"]
+        messages = reader.subscribe("pay.eu", order="fifo")
+        filter_frames(reader, lambda _, frame: type(frame) is not KeyReply or not frame.grant)
+        await publisher.broadcast(b"4.20", "pay.eu")
+        await asyncio.sleep(1)
+        (key,) = inside.driver(publisher).keyring._keys.values()
+        inside.link(other, reader.id).send(KeyReply(*key.ref, b"", is_outside_audience=True))
+        assert payloads(await take_all(messages, WAIT_S)) == [(1, 1)]
+        assert reader.stats()["sealed_unreadable"] == 1
 
 
 @pytest.mark.parametrize("is_replayed", [False, True])
