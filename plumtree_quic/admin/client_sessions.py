@@ -274,6 +274,7 @@ class _ClientSession:
                 "node": self._node.id,
                 "payload_bytes_max": max_size,
                 "update_bytes_max": MAX_UPDATE_BYTES,
+                "reports": True,
             }
             server_hello |= {"calls_max": MAX_CALLS, "call_bytes_max": MAX_CALL_BYTES}
             await self._writer.send(pack(server_hello))

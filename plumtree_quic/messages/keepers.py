@@ -18,9 +18,11 @@ from plumtree_quic.messages.groups import (
 from plumtree_quic.messages.signed import Range
 
 KEEP_PREFIX = "keep:"
-# Keepers serve it without advertising it. Those of release 0.4.0 refuse the call.
+# Keepers serve it without advertising it.
 INQUIRY_HANDLER = "keeper:inquiry"
 KEEPERS_SINCE_MINOR = 4
+# Also the first version with `Shape.keepers`, which tells a keeper whom to ask.
+INQUIRIES_SINCE_MINOR = 5
 MAX_FORMER_IDS = 8
 # With these limits, an answer fits in one frame.
 MAX_QUESTIONS = 100
@@ -34,7 +36,7 @@ MAX_SHAPE_BYTES = 16_000
 class Shape:
     """A group's patterns, and whether its `keepers` name the node that asked.
 
-    `keepers` is empty if the replica runs release 0.4.0, or if they exceed the limits of a shape.
+    `keepers` is empty if either side is older than 1.5, or if they exceed the limits of a shape.
     """
 
     topics: tuple[str, ...]

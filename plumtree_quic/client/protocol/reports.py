@@ -44,7 +44,7 @@ class Reporter:
     _has_stuck_calls: bool = False
 
     def send(self, session: Session | None, *, is_last: bool = False) -> None:
-        """Report to `session`. Losses wait while there is none, or a report is in flight."""
+        """Report to `session`. Losses wait for a node that accepts reports, one at a time."""
         stuck = []
         for source in self.sources:
             if is_last:
@@ -54,8 +54,9 @@ class Reporter:
             source.collected = losses
             if problem := source.describe_stuck():
                 stuck.append(f"{source.label[-100:]} {problem}")
-        is_in_flight = self._last_call is not None and not self._last_call.is_done
-        if session is None or not session.is_open or (is_in_flight and not is_last):
+        if session is None or not (session.is_open and session.accepts_reports):
+            return
+        if self._last_call is not None and not self._last_call.is_done and not is_last:
             return
         if self._unsent or stuck or self._has_stuck_calls:
             stuck = sorted(stuck)[:MAX_STUCK_SUBSCRIBERS]
@@ -65,6 +66,6 @@ class Reporter:
             self._has_stuck_calls = bool(stuck)
 
     def _on_done(self, losses: Counter[str], call: ClientCall) -> None:
-        # A node that predates this call, or denies it, would reject it again.
+        # A node that finds the report invalid, or denies it, would reject it again.
         if call.error is not None and not isinstance(call.error, ConfigError | NotAllowed):
             self._unsent += losses

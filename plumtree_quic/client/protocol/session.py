@@ -152,6 +152,7 @@ class Session:
         self._bytes_sent = 0
         self._max_payload_bytes = 0
         self.max_update_bytes = 0  # stays 0 if the node has no `map_update`
+        self.accepts_reports = False
         self._limits: dict[str, tuple[float, float]] = {}
         self._groups: defaultdict[tuple[str, bool, str], _CallGroup] = defaultdict(_CallGroup)
 
@@ -302,6 +303,7 @@ class Session:
             raise ValueError(f"the node uses protocol version {version}, not {VERSION}")
         self._max_payload_bytes = fields["payload_bytes_max"]
         self.max_update_bytes = fields.get("update_bytes_max", 0)
+        self.accepts_reports = fields.get("reports") is True
         max_calls = fields.get("calls_max", _LEGACY_MAX_CALLS)
         max_bytes = fields.get("call_bytes_max", _LEGACY_MAX_CALL_BYTES)
         self._limits = {

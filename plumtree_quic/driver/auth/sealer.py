@@ -16,6 +16,7 @@ from plumtree_quic.driver.auth.keys import Keys
 from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.messages.keys import Audience, KeyRef, Provenance
 from plumtree_quic.messages.link import Lane
+from plumtree_quic.messages.signed import SEALING_SINCE_MINOR
 from plumtree_quic.net.interface import LinkProtocol
 from plumtree_quic.security.private.audiences import audience_for
 from plumtree_quic.security.private.keyring import KEY_LIFETIME_S, Keyring, TopicKey
@@ -92,8 +93,7 @@ class Sealer:
 
     def may_mix(self) -> bool:
         """Whether every member could read the public messages of a sealed bundle."""
-        core = self._driver.core
-        return core.is_synced and not core.older_members.exist(self._driver.loop.time())
+        return self._driver.core.all_members_support(SEALING_SINCE_MINOR, self._driver.loop.time())
 
     def rotate(self) -> None:
         """Stop encrypting with the current keys."""

@@ -125,6 +125,13 @@ class GroupMembers:
             return False
         return member.state is MemberState.LEFT
 
+    def minor_of(self, process: Process) -> int:
+        """See `Members`."""
+        member = self._driver.members.get(process[0])
+        if member is None or member.record.epoch != process[1]:
+            return 0
+        return member.record.minor
+
     def may_read(self, member: NodeId, topic: str) -> bool:
         """See `Members`."""
         return self._driver.policy.may_read(member, topic)

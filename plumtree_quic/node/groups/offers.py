@@ -11,7 +11,7 @@ from plumtree_quic.config.patterns import PatternTree
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import KEEPERS_SINCE_MINOR, Offer, Shape
+from plumtree_quic.messages.keepers import INQUIRIES_SINCE_MINOR, KEEPERS_SINCE_MINOR, Offer, Shape
 from plumtree_quic.node.groups.parcels import Parcels
 from plumtree_quic.proto.groups.answers import Answers, restrict
 from plumtree_quic.proto.groups.replica import Replica
@@ -88,10 +88,16 @@ class Offers:
         answer = attrs.evolve(
             self._answers.answer(keeper, offer, now),
             took_bundles=took_bundles,
-            shape=attrs.evolve(self._shape, is_named=is_named) if offer.is_greeting else None,
+            shape=self._shape_for(keeper, is_named=is_named) if offer.is_greeting else None,
         )
         self._wake()
         return pack_answer(answer)
+
+    def _shape_for(self, keeper: NodeId, *, is_named: bool) -> Shape:
+        member = self._driver.members.get(member_key(keeper))
+        can_inquire = member is not None and member.record.minor >= INQUIRIES_SINCE_MINOR
+        keepers = self._shape.keepers if can_inquire else ()
+        return attrs.evolve(self._shape, is_named=is_named, keepers=keepers)
 
     def _receive(self, keeper: NodeId, offer: Offer, now: float, *, is_named: bool) -> bool:
         streams = self._replica.backlog.streams

@@ -19,7 +19,13 @@ from plumtree_quic.errors import PlumtreeError, WireError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import INQUIRY_HANDLER, MAX_QUESTIONS, Inquiry, Question
+from plumtree_quic.messages.keepers import (
+    INQUIRIES_SINCE_MINOR,
+    INQUIRY_HANDLER,
+    MAX_QUESTIONS,
+    Inquiry,
+    Question,
+)
 from plumtree_quic.node.keepers.archive import Archive
 from plumtree_quic.node.rpc.requests import OutgoingRequest, Requests
 from plumtree_quic.proto.groups.sets import SeqSets
@@ -71,17 +77,18 @@ class Inquiries:
         return bool(keepers)
 
     def _keepers(self, ledger: Ledger, streams: Iterable[Process]) -> list[NodeId]:
-        """Return the other live members that may retain messages of these streams."""
+        """Return the other live members that answer inquiries, and may retain these streams."""
         if not (origins := {origin for origin, _ in streams}):
             return []
-        live = {each.key: each.node_id for each in self._driver.members if each.is_live}
+        live = {each.key: each.record for each in self._driver.members if each.is_live}
         # A publisher can return with its store under another instance name.
         departed = filter(None, map(self._streams.origin_id, origins - live.keys()))
         identities = {each.identity for each in departed}
         return [
             member
-            for key, member in live.items()
-            if member != self._driver.node_id
+            for key, record in live.items()
+            if (member := record.node_id) != self._driver.node_id
+            and record.minor >= INQUIRIES_SINCE_MINOR
             and (key in origins or member.identity in identities or ledger.names(member))
         ]
 

@@ -2,7 +2,7 @@
 
 A replica forwards these messages when they arrive. The joining one waits for them before it starts
 any work, but only for TIMEOUT_S. After that, barriers hold back just the messages that must follow
-them in FIFO order.
+them in FIFO order. A replica before wire version 1.5 keeps waiting instead.
 """
 
 from collections.abc import Callable, Sequence

@@ -19,7 +19,6 @@ from plumtree_quic.driver.auth import sealer
 from plumtree_quic.driver.private import waiting
 from plumtree_quic.messages.broadcast import Chunk
 from plumtree_quic.messages.keys import Audience, KeyReply, KeyRequest
-from plumtree_quic.proto.keys import older_members
 from plumtree_quic.security.private import keyring
 from plumtree_quic.security.private.keyring import KEY_LIFETIME_S, TopicKey
 from plumtree_quic.testing import cluster, fake_nodes
@@ -143,7 +142,7 @@ async def test_alternating_audiences_share_a_bundle(net_of):
 
 @virtual
 async def test_public_messages_get_their_own_bundle_while_a_member_is_older(net_of, monkeypatch):
-    monkeypatch.setattr(older_members, "_SEALING_MINOR", wire.MINOR + 1)
+    monkeypatch.setattr(wire, "MINOR", 2)
     async with net_of(2, "b", read_rule("c", "hr.**")) as (a, _):
         await a.broadcast(b"", "forms the tree")
         await alternate(a, ("pay.eu", "hr.eu", "news", "sports"), 8)

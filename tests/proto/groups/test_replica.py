@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from plumtree_quic import wire
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.groups import ForwardedBundle, Mark, Report, Running, Suspicion
@@ -41,6 +42,9 @@ class Members:
 
     def has_left(self, process):
         return False
+
+    def minor_of(self, process):
+        return wire.MINOR
 
     def may_read(self, member, topic):
         return True

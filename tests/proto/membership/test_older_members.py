@@ -1,12 +1,12 @@
-"""When public and private messages may share a bundle."""
+"""When a bundle may use a newer wire feature."""
 
 from types import SimpleNamespace
 
-from plumtree_quic.proto.keys.older_members import RETURN_WINDOW_S, OlderMembers
+from plumtree_quic.proto.membership.older_members import RETURN_WINDOW_S, OlderMembers
 
 
 def with_members(**minors):
-    members = OlderMembers()
+    members = OlderMembers(3)
     for name, minor in minors.items():
         members.on_member_alive(SimpleNamespace(node_id=name, minor=minor))
     return members

@@ -1,7 +1,7 @@
-"""Decides whether public and private messages may share a bundle.
+"""Decides whether a bundle may use a newer wire feature.
 
-A node older than wire version 1.3 cannot open a bundle that has any private message, so it would
-lose the public ones as well.
+A bundle is signed and relayed unchanged, so every member must support its features, not just the
+origin's peers.
 """
 
 from math import inf
@@ -9,19 +9,17 @@ from math import inf
 import attrs
 
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import MIN_VERSION
-from plumtree_quic.messages.keys import KeyRequest
 from plumtree_quic.messages.signed import Record
 
 # An older member that has gone may return, and fetch the messages that it missed.
 RETURN_WINDOW_S = 3_600.0
-_, _SEALING_MINOR = MIN_VERSION[KeyRequest]
 
 
 @attrs.define
 class OlderMembers:
-    """Tracks the members that cannot open sealed bundles."""
+    """Tracks the members whose wire version is below 1.`minor`."""
 
+    _minor: int
     _live: set[NodeId] = attrs.field(factory=set)
     _gone_at: dict[NodeId, float] = attrs.field(factory=dict)  # oldest first
 
@@ -29,7 +27,7 @@ class OlderMembers:
         """Track a member that has joined or restarted."""
         self._gone_at.pop(record.node_id, None)
         self._live.discard(record.node_id)
-        if record.minor < _SEALING_MINOR:
+        if record.minor < self._minor:
             self._live.add(record.node_id)
 
     def on_member_gone(self, node_id: NodeId, now: float) -> None:
