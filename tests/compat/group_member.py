@@ -1,6 +1,8 @@
 """One replica of a mixed-version queue group. It uses the API of 0.3.0.
 
-    python group_member.py NAME SEED        (with the files of a `Site` in the working directory)
+    python group_member.py NAME SEED [KEEPERS]     (with the files of a `Site` in this directory)
+
+KEEPERS makes the group durable, which needs 0.4.0.
 
 It appends the start and the end of each call to the file "calls", which all replicas share.
 Commands on stdin:
@@ -22,14 +24,14 @@ TOPICS = ("orders", "pay.eu")
 SLOW_S = 0.5
 
 
-async def main(name: str, seed: str) -> None:
+async def main(name: str, seed: str, keepers: str = "") -> None:
     loop, lines = asyncio.get_running_loop(), asyncio.StreamReader()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
     calls = os.open("calls", os.O_WRONLY | os.O_APPEND)
     quic = QuicConfig(f"{name}.crt", f"{name}.key", "ca.crt")
-    node = Node(
-        quic, PlumtreeConfig.lan(), listen="127.0.0.1:0", seeds=[seed], policy="policy.toml"
-    )
+    config = PlumtreeConfig.lan(max_message_size=1 << 20)
+    node = Node(quic, config, listen="127.0.0.1:0", seeds=[seed], policy="policy.toml")
+    durability = {"durable": True, "keepers": keepers} if keepers else {}
     work_s = SLOW_S
 
     @node.subscriber(
@@ -39,6 +41,7 @@ async def main(name: str, seed: str) -> None:
         order="fifo",
         concurrency=2,
         key=lambda message: message.headers["key"],
+        **durability,
     )
     async def bill(message):
         os.write(calls, f"start {int(message.payload)} {name}\n".encode())

@@ -1,16 +1,19 @@
 """Local clients and commands of this version with released nodes, and the other way round."""
 
 import asyncio
+import contextlib
 import sys
 
 import pytest
 
 from plumtree_quic import AsyncClient, ConfigError
 from plumtree_quic.cli import main
+from plumtree_quic.client.protocol.session import Session
+from plumtree_quic.client.transport import connection
 from tests.compat.conftest import between, since
 from tests.rigs.clients import answers_ping_and_probe, serving
 from tests.rigs.site import Site
-from tests.rigs.waiting import WAIT_S
+from tests.rigs.waiting import WAIT_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -20,16 +23,39 @@ from plumtree_quic import Client
 with Client(".") as client:
     print(client.broadcast_many([bytes(40_000)] * 2, "orders").covered().count)
 """
+FAILING_CLIENT = """
+import threading
+from plumtree_quic import Client
+
+def fail(message):
+    called.release()
+    raise ConnectionError("the database is down")
+
+called = threading.Semaphore(0)
+with Client(".") as client:
+    client.subscriber("orders", fail, own=True)
+    client.broadcast_many([b""] * 2, "orders")
+    print(called.acquire() and called.acquire())
+"""
+
+
+@contextlib.asynccontextmanager
+async def released_node(released, folder):
+    Site(folder, "a")
+    flags = ["--listen", "127.0.0.1:0", "--state-dir", "."]
+    flags += ["--cert", "a.crt", "--key", "a.key", "--ca", "ca.crt"]
+    command = [sys.executable, "-m", "plumtree_quic", "node", *flags]
+    process = await asyncio.create_subprocess_exec(*command, cwd=folder, env=released)
+    try:
+        yield
+    finally:
+        process.kill()
+        await process.wait()
 
 
 @between("0.2.0", "0.3.0")
 async def test_released_node_is_called_too_old_and_keeps_the_connection(released, tmp_path, capsys):
-    Site(tmp_path, "a")
-    flags = ["--listen", "127.0.0.1:0", "--state-dir", "."]
-    flags += ["--cert", "a.crt", "--key", "a.key", "--ca", "ca.crt"]
-    command = [sys.executable, "-m", "plumtree_quic", "node", *flags]
-    process = await asyncio.create_subprocess_exec(*command, cwd=tmp_path, env=released)
-    try:
+    async with released_node(released, tmp_path):
         async with AsyncClient(tmp_path, timeout=WAIT_S) as client:
             receipt = await client.broadcast(b"tea", "orders")
             with pytest.raises(ConfigError, match="too old for accepted_by; upgrade it"):
@@ -39,16 +65,54 @@ async def test_released_node_is_called_too_old_and_keeps_the_connection(released
         words = ["forget-group", "--state-dir", str(tmp_path), "billing"]
         assert await asyncio.to_thread(main.run, words) == 1
         assert "too old for this command" in capsys.readouterr().err
-    finally:
-        process.kill()
-        await process.wait()
+
+
+@between("0.2.0", "0.4.0")
+async def test_losses_are_not_reported_until_the_node_is_upgraded(
+    released, pki, tmp_path, monkeypatch
+):
+    ops = set()
+    failed = []
+    start = Session.start
+
+    def record(session, fields, *payload):
+        ops.add(fields["op"])
+        return start(session, fields, *payload)
+
+    def fail(message):
+        failed.append(message)
+        raise ConnectionError("the database is down")
+
+    monkeypatch.setattr(Session, "start", record)
+    monkeypatch.setattr(connection, "REPORT_INTERVAL_S", 0.02)
+    async with AsyncClient(tmp_path, timeout=WAIT_S) as client:
+        async with released_node(released, tmp_path):
+            await client.members()
+            client.subscriber("orders", fail, own=True)
+            await until(lambda: "subscribe" in ops)
+            await client.broadcast_many([b""] * 2, "orders")
+            await until(lambda: client._connection.reporter._unsent["messages_failed"] == 2)
+            assert (len(failed), "report" in ops) == (2, False)
+        async with serving(pki, tmp_path) as node:
+            await until(lambda: node.stats()["messages_failed"] == 2)
+
+
+@since("0.3.0")
+async def test_released_client_whose_subscriber_fails_keeps_working(released, pki, tmp_path):
+    async with serving(pki, tmp_path):
+        assert await run_client(FAILING_CLIENT, released, tmp_path) == b"True\n"
 
 
 @since("0.2.0")
 async def test_released_client_publishes_and_waits_for_coverage(released, pki, tmp_path):
     async with serving(pki, tmp_path):
-        process = await asyncio.create_subprocess_exec(
-            sys.executable, "-c", CLIENT, cwd=tmp_path, env=released, stdout=asyncio.subprocess.PIPE
-        )
-        output, _ = await asyncio.wait_for(process.communicate(), WAIT_S)
-    assert (process.returncode, output) == (0, b"0\n")
+        assert await run_client(CLIENT, released, tmp_path) == b"0\n"
+
+
+async def run_client(code, environ, folder):
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", code, cwd=folder, env=environ, stdout=asyncio.subprocess.PIPE
+    )
+    output, _ = await asyncio.wait_for(process.communicate(), WAIT_S)
+    assert process.returncode == 0
+    return output

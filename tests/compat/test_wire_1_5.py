@@ -1,0 +1,264 @@
+"""The features of wire version 1.5 are used with this version, but not with released nodes."""
+
+import asyncio
+import contextlib
+import sys
+
+import pytest
+
+from plumtree_quic import MemoryStore, Node, NodeClosed, PlumtreeConfig
+from plumtree_quic.node.application import ApplicationStatus
+from plumtree_quic.proto.groups import horizon
+from plumtree_quic.proto.groups.peer import Peer
+from tests.compat.conftest import HERE, between
+from tests.compat.group_member import TOPICS
+from tests.compat.test_private_topics import Member
+from tests.rigs import inside
+from tests.rigs.private import policy_text
+from tests.rigs.site import Site
+from tests.rigs.waiting import WAIT_S, until
+from tests.rigs.workers import Losses
+
+pytestmark = [pytest.mark.slow, between("0.4.0", "0.4.0")]
+
+CONFIG = PlumtreeConfig.lan(max_message_size=1 << 20, shutdown_timeout=2)
+KEY = {"key": "0"}
+KEEPERS = "/node/arch*"
+
+
+class Mixed:
+    """Starts nodes in this process, and members of any version in their own."""
+
+    def __init__(self, folder, stack):
+        self.site = Site(folder, "web", "archive", "reader", "replica-a", "replica-b")
+        self.stack = stack
+        self.losses = Losses()
+
+    def node(self, name, *seeds, **options):
+        return Node(
+            self.site.quic(name),
+            CONFIG,
+            listen="127.0.0.1:0",
+            seeds=[each.address for each in seeds],
+            policy=self.site.policy,
+            delegate=self.losses,
+            **options,
+        )
+
+    async def run(self, node):
+        await self.stack.enter_async_context(node)
+        await node.ready(WAIT_S)
+        return node
+
+    async def spawn(self, environ, script, *arguments):
+        pipes = dict.fromkeys(("stdin", "stdout"), asyncio.subprocess.PIPE)
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, HERE / script, *arguments, cwd=self.site.folder, env=environ, **pipes
+        )
+        member = Member(process)
+        self.stack.push_async_callback(member.kill)
+        return member
+
+    async def member(self, environ, name, *seeds):
+        addresses = (each.address for each in seeds)
+        member = await self.spawn(environ, "private_member.py", name, "policy.toml", *addresses)
+        ((member.address,),) = await member.expect("at")
+        return member
+
+    def frames(self, name):
+        """Return all that a `member` has received."""
+        return (self.site.folder / name / "frames").read_bytes()
+
+
+@pytest.fixture
+async def mixed(tmp_path):
+    (tmp_path / "calls").touch()
+    async with contextlib.AsyncExitStack() as stack:
+        yield Mixed(tmp_path, stack)
+
+
+@pytest.fixture(params=[True, False], ids=["released", "current"])
+def is_old(request):
+    return request.param
+
+
+@pytest.fixture
+def environ(is_old, released, current):
+    return released if is_old else current
+
+
+async def assert_undisturbed(member):
+    assert await member.stats("strikes", "links_down_protocol_error", "errors") == [0, 0, 0]
+
+
+def record_results(monkeypatch, owner, name):
+    """Return a list that collects what a function returns."""
+    function = getattr(owner, name)
+    results = []
+
+    def record(*arguments, **options):
+        results.append(function(*arguments, **options))
+        return results[-1]
+
+    monkeypatch.setattr(owner, name, record)
+    return results
+
+
+async def stall_large_message(node, payload, topic):
+    """Return the task of a broadcast that has sent two chunks, and a function that resumes it."""
+    publisher = inside.publisher(node)
+    publisher._may_send_chunk = lambda _: node.stats()["chunks_sent"] < 2
+    sending = asyncio.create_task(node.broadcast(payload, topic, headers=KEY))
+    await until(lambda: node.stats()["chunks_sent"] == 2)
+
+    def resume():
+        del publisher._may_send_chunk
+        inside.turn(node)
+
+    return sending, resume
+
+
+@pytest.mark.parametrize("old_one", ["web", "reader", None])
+async def test_key_from_before_a_rule_is_a_loss_unless_both_sides_are_upgraded(
+    mixed, released, current, old_one
+):
+    def start(name, *seeds):
+        return mixed.member(released if name == old_one else current, name, *seeds)
+
+    mixed.site.policy.write_text(policy_text(["web"]))
+    web = await start("web")
+    web.send("publish", "pay.eu", 3, "old")
+    await web.stats()
+    web.process.stdin.close()
+    await asyncio.wait_for(web.process.wait(), WAIT_S)
+    mixed.site.policy.write_text(policy_text(["web", "reader"]))
+    web = await start("web")
+    reader = await start("reader", web)
+    async with asyncio.timeout(WAIT_S):
+        while await web.stats("topic_keys_refused") == [0]:
+            await asyncio.sleep(0.05)
+        web.send("publish", "pay.eu", 3, "new")
+        assert (await reader.expect("has"))[0][-1] == "new"
+        while old_one and await reader.stats("sealed_unreadable") == [0]:
+            await asyncio.sleep(0.05)
+    assert await reader.stats("sealed_unreadable") == [1 if old_one else 0]
+    await assert_undisturbed(reader)
+
+
+async def test_unfinished_large_message_is_marked_only_if_every_member_is_upgraded(
+    mixed, environ, is_old, monkeypatch
+):
+    reader = await mixed.member(environ, "reader")
+    web = await mixed.run(mixed.node("web", reader))
+    bundles = record_results(monkeypatch, type(inside.driver(web).signer), "build_bundle")
+    sending, _ = await stall_large_message(web, bytes(500_000), "news")
+    await until(lambda: inside.driver(web).core.is_synced)
+    await web.broadcast(b"small", "news")
+    await web.leave()
+    await web.shutdown()
+    with pytest.raises(NodeClosed):
+        await sending
+    assert any(each.extras.is_abandoned for each in bundles) is not is_old
+    web = await mixed.run(mixed.node("web", reader))
+    await web.broadcast(b"later", "news")
+    assert [line[-1] for line in await reader.expect("has", 2)] == ["small", "later"]
+    await assert_undisturbed(reader)
+
+
+def add_replica(node, handled, **options):
+    node.subscriber(
+        TOPICS,
+        lambda message: handled.append(int(message.payload)),
+        group="billing",
+        replicas="/node/replica-*",
+        order="fifo",
+        key=lambda message: message.headers["key"],
+        **options,
+    )
+    return node
+
+
+def pending(node):
+    return sum(each.pending for each in ApplicationStatus(node).kept_groups())
+
+
+async def test_stopping_publisher_asks_only_an_upgraded_keeper(mixed, environ, is_old):
+    handled = []
+    archive = await mixed.member(environ, "archive")
+    web = await mixed.run(mixed.node("web", archive))
+
+    def replica(name):
+        return add_replica(mixed.node(name, archive), handled, durable=True, keepers=KEEPERS)
+
+    async with replica("replica-a") as first:
+        await first.ready(WAIT_S)
+        await (await web.broadcast(b"0", "orders", headers=KEY)).accepted_by("billing")
+        await until(lambda: b"/node/replica-*" in mixed.frames("archive"))
+    await web.broadcast(b"1", "orders", headers=KEY)
+    await archive.expect("has", 2)
+    await web.leave()
+    await web.shutdown()
+    received = mixed.frames("archive")
+    assert (b"keeper:inquiry" in received, KEEPERS.encode() in received) == (not is_old,) * 2
+    # The publisher cannot know that a released keeper has the message.
+    assert mixed.losses.counts["kept_abandoned"] == is_old
+    await mixed.run(replica("replica-b"))
+    await until(lambda: 1 in handled)
+    await assert_undisturbed(archive)
+
+
+async def test_upgraded_keepers_serve_a_released_replica(mixed, released):
+    archive = await mixed.run(mixed.node("archive", store=MemoryStore()))
+    web = await mixed.run(mixed.node("web", archive))
+    calls = mixed.site.folder / "calls"
+
+    async def start(name):
+        member = await mixed.spawn(released, "group_member.py", name, archive.address, KEEPERS)
+        await member.expect("at")
+        return member
+
+    first = await start("replica-a")
+    await (await web.broadcast(b"0", "orders", headers=KEY)).accepted_by("billing")
+    await until(lambda: "end 0" in calls.read_text() and ApplicationStatus(archive).kept_groups())
+    first.process.stdin.close()
+    await asyncio.wait_for(first.process.wait(), WAIT_S)
+    await (await web.broadcast(b"1", "orders", headers=KEY)).covered(1.0)
+    await web.leave()
+    await web.shutdown()
+    second = await start("replica-b")
+    await until(lambda: "end 1" in calls.read_text() and not pending(archive))
+    await assert_undisturbed(second)
+
+
+async def test_released_replica_waits_for_its_horizon_instead_of_getting_barriers(
+    mixed, environ, is_old, monkeypatch
+):
+    monkeypatch.setattr(horizon, "TIMEOUT_S", 0.0)
+    reports = record_results(monkeypatch, Peer, "start_report")
+    handled = []
+    web = await mixed.run(mixed.node("web"))
+    first = await mixed.run(add_replica(mixed.node("replica-a", web), handled))
+    await web.broadcast(b"0", "orders", headers=KEY)
+    await until(lambda: handled)
+    sending, resume = await stall_large_message(web, b"1".ljust(200_000), "orders")
+    await web.broadcast(b"2", "orders", headers=KEY)
+    second = await mixed.spawn(environ, "group_member.py", "replica-b", web.address)
+    (group,) = first._lifecycle.groups
+
+    def is_overdue():
+        return any(each.horizon.barriers for each in group.replica.peers.values())
+
+    await until(is_overdue)
+    count = len(reports)
+    await until(lambda: len(reports) > count)
+    assert any(each.barriers or each.defers_readiness for each in reports) is not is_old
+    if is_old:
+        assert not reports[-1].confirms
+    resume()
+    await sending
+    await second.expect("at")
+    calls = mixed.site.folder / "calls"
+    await until(lambda: len(handled) + calls.read_text().count("end") == 3)
+    ended = [int(line.split()[1]) for line in calls.read_text().splitlines() if "end" in line]
+    assert handled + ended == [0, 1, 2]
+    await assert_undisturbed(second)
