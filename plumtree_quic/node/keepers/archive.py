@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from math import inf
 
 import attrs
@@ -14,7 +14,8 @@ from plumtree_quic.driver.streams import Streams
 from plumtree_quic.errors import WireError
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.signed import Bundle
+from plumtree_quic.messages.keys import KeyRef
+from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.proto.broadcast import cache
 from plumtree_quic.proto.groups.forwarder import MAX_BACKLOG_AGE_S
 from plumtree_quic.proto.groups.sets import SeqSets
@@ -45,6 +46,10 @@ class Archive:
     _byte_count: int = 0
     _overhead_bytes: int = attrs.field(init=False)
     retention: Retention = attrs.field(init=False)
+    # The messages that can be retained, and yet be useless to a replica: the large ones whose last
+    # chunk came before another, and for each key and topic, the first and last private one.
+    _large: set[tuple[Process, Range]] = attrs.field(factory=set)
+    _private: dict[tuple[Process, bytes, str], Range] = attrs.field(factory=dict)
 
     def __attrs_post_init__(self) -> None:
         config = self._config
@@ -81,8 +86,16 @@ class Archive:
         )
 
     def trim(self) -> None:
-        """Forget the stamps of evicted messages."""
+        """Forget what is known of evicted messages."""
         self.retention.trim(lambda stream: self.retained(stream).lowest)
+        self._large = {
+            (stream, span) for stream, span in self._large if self.retained(stream).overlaps(*span)
+        }
+        self._private = {
+            key: span
+            for key, span in self._private.items()
+            if self.retained(key[0]).overlaps(*span)
+        }
 
     # --- contents ---------------------------------------------------------------------------------
 
@@ -101,16 +114,35 @@ class Archive:
             seqs.remove(1, int(min(first - 1, seqs.highest)))
         return seqs
 
+    def deliverable(self, stream: Process, lacks_key: Callable[[KeyRef, str], bool]) -> Intervals:
+        """Like `available`, but without the messages that lack a chunk, or may lack their key."""
+        seqs = self.available(stream)
+        for each, span in self._large:
+            if each == stream and not seqs.covers(*span):
+                seqs.remove(*span)
+        for (each, key_id, topic), span in self._private.items():
+            if each == stream and lacks_key((stream[0], key_id), topic):
+                seqs.remove(*span)
+        return seqs
+
     def index(self, bundle: Bundle, index: TopicIndex) -> None:
         """Add a bundle's messages to `index`. The first chunk stands for a large message."""
         stream = (bundle.origin, bundle.epoch)
+        for key_id, topic in zip(bundle.topic_key_ids, bundle.topics, strict=False):
+            if key_id:
+                first, last = self._private.get((stream, key_id, topic), bundle.chunk_range)
+                span = min(first, bundle.chunk_range[0]), max(last, bundle.last)
+                self._private[stream, key_id, topic] = span
         if bundle.is_chunk:
             first, last = bundle.chunk_range
             if bundle.first != first:
                 index[stream, None].add(bundle.first, bundle.last)
             # A message that is still being sent must not be offered.
-            if bundle.last == last or self.retained(stream).covers(first, last):
+            is_complete = self.retained(stream).covers(first, last)
+            if is_complete or bundle.last == last:
                 index[stream, bundle.topics[0]].add(first, first)
+                if not is_complete:
+                    self._large.add((stream, (first, last)))
         elif len(bundle.topics) == 1:
             index[stream, bundle.topics[0]].add(bundle.first, bundle.last)
         else:

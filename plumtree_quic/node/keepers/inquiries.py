@@ -26,6 +26,7 @@ from plumtree_quic.messages.keepers import (
     Inquiry,
     Question,
 )
+from plumtree_quic.messages.keys import KeyRef
 from plumtree_quic.node.keepers.archive import Archive
 from plumtree_quic.node.rpc.requests import OutgoingRequest, Requests
 from plumtree_quic.proto.groups.sets import SeqSets
@@ -158,13 +159,16 @@ class Inquiries:
             each for each in inquiry.questions if self._is_trusted(ledger, caller, each.stream)
         )
         inquiry = attrs.evolve(inquiry, questions=tuple(allowed))
-        offerable = self._offerable if is_retaining else lambda _: Intervals()
+        offerable = partial(self._offerable, ledger) if is_retaining else lambda _: Intervals()
         return pack_claim(tuple(answer_inquiry(ledger, inquiry, offerable)))
 
-    def _offerable(self, stream: Process) -> Intervals:
+    def _offerable(self, ledger: Ledger, stream: Process) -> Intervals:
+        def lacks_key(ref: KeyRef, topic: str) -> bool:
+            return bool(ledger.topics.find(topic)) and self._driver.keyring.get(ref) is None
+
         local_id = self._driver.node_id
         origin = self._streams.origin_id(stream[0])
         is_own = origin is not None and origin.identity == local_id.identity
         if is_own or self._driver.policy.may_relay(local_id):
-            return self._archive.available(stream)
+            return self._archive.deliverable(stream, lacks_key)
         return Intervals()

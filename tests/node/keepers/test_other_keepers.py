@@ -33,9 +33,9 @@ def keeper_of(node):
     return node._lifecycle.parts.discovery.keeper
 
 
-async def begin_outage(net, *, web_store=None, archive_store=None, name="archive"):
+async def begin_outage(net, *, web_store=None, archive_store=None, name="archive", topic="orders"):
     """Return a shop whose publisher knows the group, which has no replica, and its named keeper."""
-    shop = Shop(net, keepers="/node/archive")
+    shop = Shop(net, topic, keepers="/node/archive")
     archive = shop.node(name, store=archive_store or MemoryStore())
     await archive.start()
     await shop.open(store=web_store)
@@ -183,3 +183,27 @@ async def test_last_replicas_report_nothing_that_a_restarted_keeper_has(
         await shop.stop()
         shop.call_s = 0.0
         assert await recover(shop) == ([], 0, {})
+
+
+@pytest.mark.parametrize("may_read", [False, True])
+@virtual
+async def test_keeper_claims_private_jobs_only_with_their_key(may_read, tmp_path):
+    readers = ["web", "billing", *(["archive"] if may_read else [])]
+    (policy := tmp_path / "policy.toml").write_text(policy_text(readers))
+    async with cluster(0, policy=policy) as net:
+        shop, _ = await begin_outage(net, topic="pay.eu")
+        await shop.publish(COUNT, interval_s=0.3)
+        await stop(shop.web)
+        assert +shop.losses == ({} if may_read else {"kept_abandoned": COUNT})
+
+
+@virtual
+async def test_keeper_does_not_claim_a_job_that_lacks_a_chunk():
+    async with cluster(0, config=PlumtreeConfig.lan(max_message_size=1 << 20)) as net:
+        shop, archive = await begin_outage(net)
+        filter_frames(
+            archive, lambda _, frame: not hasattr(frame, "bundle") or frame.bundle.chunk_index != 1
+        )
+        await shop.publish(1, interval_s=1, padding=300_000)
+        await stop(shop.web)
+        assert +shop.losses == {"kept_abandoned": 1}
