@@ -171,16 +171,17 @@ def _is_revealed(history, receivers, sent):
 @excuses("not received")
 def denied_before_delivery(history, receivers, sent):
     """The reader's own policy, or that of the key's holders, denied it while it was undelivered."""
-    key = receivers[0].name, sent.topic
-    if not history.denials[key]:
+    if not history.plan.has_spy or sent.id not in history.audiences:
         return
+    key = receivers[0].name, sent.topic
     due_at, _ = events.due_at(history, sent, receivers)
+    if receivers[0].identity not in history.audiences[sent.id]:  # by the publisher's policy
+        yield Event("denial", [receivers[0].name], sent.began_at, due_at), EXPIRED
     for denial in history.own_denials[key]:
         if denial.overlaps(sent.began_at, due_at):
             yield denial, UNNOTICED
     # A publisher whose policy never changes grants the key to the whole audience while it runs.
-    is_excluded = receivers[0].identity not in history.audiences.get(sent.id, ())
-    if is_excluded or "policies" in history.plan or sent.publisher.ended_at < due_at:
+    if "policies" in history.plan or sent.publisher.ended_at < due_at:
         for denial in history.denials[key]:
             if denial.overlaps(sent.began_at, due_at):
                 yield denial, EXPIRED
@@ -358,6 +359,19 @@ def holders_out_of_reach(history, receivers, sent):
     due_at, outages = events.due_at(history, sent, receivers)
     if due_at > sent.began_at + history.plan.cache_ttl_s:
         yield from (outage for outage in outages if outage.is_fault)
+
+
+@excuses("overdue")
+def resent_by_a_returning_peer(history, receivers, sent):
+    """A peer that missed a restart resends what the old process may not have had, too late.
+
+    The new process cannot tell whether its predecessor had the message.
+    """
+    for downtime in events.downtimes_of(history, receivers):
+        for partition in events.partitions_of(history, [sent.publisher]):
+            is_recent = 0 <= partition.began_at - sent.began_at < REPEATED_AFTER_CRASH_S
+            if is_recent and partition.overlaps(downtime.began_at, downtime.ended_at):
+                yield partition
 
 
 @excuses("rejection")
@@ -554,6 +568,11 @@ def keeper_was_late(history, done, overtaker):
 @excuses("overtaken")
 def arrived_after_its_gap(history, done, overtaker):
     """A job that the replicas had reported as lost, or declined, still arrived."""
+    process = overtaker.process
+    if process.identity not in history.audiences.get(done.sent.id, [process.identity]):
+        for at, reason, _ in process.losses:
+            if reason == "group_dropped_declined" and at < done.started_at:
+                yield Event("denial", [process.name], done.sent.began_at, at)
     reports = [loss for each in history.processes for loss in each.losses]
     if any(done.sent.began_at < at and reason in EXPIRED for at, reason, _ in reports):
         replicas = history.processes_of(GROUP)
@@ -625,7 +644,7 @@ def policy_still_denies(history, sample, reason):
     if process.identity in history.revoked:
         yield Event("revocation", [process.name], history.revoked[process.identity], inf)
     for (name, topic), denials in history.denials.items():
-        if name == process.name and f"'{topic}'" in reason:
+        if name == process.name and (f"'{topic}'" in reason or "failing to get the key" in reason):
             yield from (each for each in denials if each.overlaps(sample.at, sample.at))
 
 
