@@ -652,14 +652,14 @@ def policy_still_denies(history, sample, reason):
 def key_is_lost(history, sample, reason):
     """A keeper retains, or a reader still waits for, a message whose key nobody can give it."""
     process = sample.process
-    for sent in history.sent:
+    for sent in history.sent + history.unnumbered:
         audience = history.audiences.get(sent.id)
         waits_until = max(sent.began_at, process.started_at) + history.plan.cache_ttl_s + SPREAD_S
         is_awaited = f"the key of '{sent.topic}'" in reason and sample.at < waits_until
         is_kept = sent.publisher.name == process.name and f"group '{GROUP}'" in reason
         if audience is None or not (is_awaited or is_kept):
             continue
-        if not any(sent.number in each.arrivals for each in history.processes):
+        if not history.plaintext_holders[sent.id]:
             for use in uses("not received", history, [process], sent):
                 yield attrs.evolve(use.event, ended_at=inf if is_kept else waits_until)
         # Only the process that published it could say that it predates this reader's permission.
