@@ -2,7 +2,8 @@
 
 A crash ends the calls of every group, so all groups pause while any of them has a suspect to run.
 Once a message has waited for MAX_PAUSE_S, they resume until no message waits, even if a suspect is
-still running. That suspect cannot be blamed for a crash until it is alone again.
+still running. That suspect cannot be blamed for a crash until it is alone again. If such a
+crash happens, the suspect keeps the pause for longer the next time, or it might never be found.
 """
 
 from collections.abc import Collection
@@ -36,6 +37,7 @@ class Isolation:
 
     Attributes:
         calls: for each running or claimed message of any group, until when a suspect waits for it.
+        repeat_suspects: those of the calls that were already suspects in an earlier crash.
         suspect_counts: for each group that has any, its suspects that run or have a free slot.
         held_since: when a pause first delayed each group, until its queue is empty again.
         alone: the group whose replicas may believe that its suspect runs alone. Nothing else may
@@ -44,6 +46,7 @@ class Isolation:
     """
 
     calls: dict[object, float] = attrs.field(factory=dict)
+    repeat_suspects: set[object] = attrs.field(factory=set)
     suspect_counts: dict[Participant, int] = attrs.field(factory=dict)
     held_since: dict[Participant, float] = attrs.field(factory=dict)
     alone: Participant | None = None
@@ -68,6 +71,8 @@ class Isolation:
         return [at for group, at in self.held_since.items() if not group.is_full_of_suspects]
 
     def _end_pause(self, after_s: float, now: float) -> None:
+        if any(now < self.calls[each] for each in self.repeat_suspects):
+            return
         if now >= max(self._turn_ends_at, min(self._held(), default=inf)) + after_s:
             self._turn_ends_at = now + MAX_TURN_S
 

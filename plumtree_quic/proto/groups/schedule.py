@@ -134,6 +134,8 @@ class Schedule:
             self._isolation.calls[entry] = now + patience_s(crash_count)
             if is_suspect:
                 self._active_suspects.add(entry)
+            if crash_count > 1:
+                self._isolation.repeat_suspects.add(entry)
             if level not in _ANNOUNCED or next_counter <= delivered_counter:
                 self.running[entry] = level
                 self.update_isolation(delivered_counter, next_counter, now)
@@ -240,4 +242,5 @@ class Schedule:
 
     def _end_call(self, entry: Entry) -> None:
         del self._isolation.calls[entry]
+        self._isolation.repeat_suspects.discard(entry)
         self._active_suspects.discard(entry)

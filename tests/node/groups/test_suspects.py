@@ -173,3 +173,19 @@ async def test_poison_that_outlasts_a_pause_is_found_among_long_jobs(concurrency
                 break
         assert payloads(await take_all(plant.letters)) == [b"poison 150.0"]
         assert len(plant.crashed) <= 5
+
+
+@virtual
+async def test_poison_that_outlasts_a_pause_is_found_under_steady_load():
+    async with cluster(1, config=quiet_config()) as net:
+        plant = Plant(net)
+        workers = [await plant.add(), await plant.add()]
+        await plant.publish("poison", 1.3 * MAX_PAUSE_S)
+        for number in range(400):
+            await plant.publish(f"job{number}", 45)
+            await asyncio.sleep(3)
+            if plant.letters.pending or len(plant.crashed) > 4:
+                break
+            if len(workers) - len(plant.crashed) < 2:
+                workers.append(await plant.add())
+        assert payloads(await take_all(plant.letters)) == [b"poison 130.0"]
