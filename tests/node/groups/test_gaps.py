@@ -27,6 +27,14 @@ async def open_gap(shop, replica, cause):
     return restore
 
 
+async def join_without_keys(net, shop):
+    """Add a replica that gets no keys. Return its startup task, and a function that undoes this."""
+    with net.delay(0.2):
+        starting = asyncio.create_task(shop.add(1))
+        await asyncio.sleep(0.2)
+        return starting, drop_keys(shop.replicas[-1].node)
+
+
 @pytest.mark.parametrize("order", ["fifo", "unordered"])
 @pytest.mark.parametrize("cause", ["key", "chunks"])
 @virtual
@@ -152,12 +160,70 @@ async def test_replica_that_cannot_get_the_key_of_a_forwarded_message_works_on_o
         await shop.add(1)
         shop.before_call = lambda _, message: asyncio.sleep(30 * (message.topic == "pay.new"))
         await shop.publish(1, topic="pay.new", interval_s=0.5)
-        with net.delay(0.2):
-            starting = asyncio.create_task(shop.add(1))
-            await asyncio.sleep(0.2)
-            drop_keys(shop.replicas[-1].node)
+        starting, _ = await join_without_keys(net, shop)
         await shop.publish(KEYS, topic="orders", node=net[0])
         await asyncio.sleep(12)
-        assert (shop.missing, starting.done()) == ([0], True)
+        assert (shop.missing, starting.done()) == ([0], False)
         await asyncio.sleep(20)
+        assert starting.done()
         assert (shop.missing, shop.repeats, +shop.losses) == ([], 0, {})
+
+
+@pytest.mark.parametrize("ending", ["rolling update", "early stop", "crash"])
+@pytest.mark.parametrize("order", ["fifo", "unordered"])
+@pytest.mark.parametrize("padding", [0, 200_000])
+@virtual
+async def test_joining_replica_takes_the_backlog_when_its_key_is_late(
+    padding,
+    order,
+    ending,
+    private,  # noqa: F811
+):
+    async with cluster(1, config=LARGE, policy=private) as net:
+        shop = Shop(net, TOPICS, durable=False, order=order)
+        await shop.open(store=None)
+        (old,) = await shop.add(1, is_open=False)
+        await shop.publish(2, topic="pay.new", padding=padding)
+        await shop.publish(KEYS, topic="pay.new", interval_s=0.1)
+        starting, restore = await join_without_keys(net, shop)
+        await asyncio.sleep(8)
+        await shop.publish(KEYS, topic="orders")
+        await asyncio.sleep(4)
+        assert (shop.calls, starting.done()) == ([], False)
+        if ending == "crash":
+            shop.crash(old)
+        restore()
+        if ending != "early stop":
+            await asyncio.wait_for(starting, 15)
+        if ending != "crash":
+            await shop.stop(old)
+        await asyncio.sleep(60)
+        assert (shop.missing, shop.repeats, shop.is_ordered, +shop.losses) == ([], 0, True, {})
+
+
+@virtual
+async def test_backlog_is_reported_as_lost_if_neither_its_key_nor_its_holder_returns(private):  # noqa: F811
+    async with cluster(1, policy=private) as net:
+        shop = Shop(net, TOPICS, durable=False)
+        await shop.open(store=None)
+        (old,) = await shop.add(1, is_open=False)
+        await shop.publish(KEYS, topic="pay.new", interval_s=0.1)
+        starting, _ = await join_without_keys(net, shop)
+        await asyncio.sleep(10)
+        shop.crash(old)
+        await asyncio.wait_for(starting, 60)
+        await asyncio.sleep(30)
+        assert shop.losses["group_dropped_declined"] == KEYS
+
+
+@virtual
+async def test_ready_replica_stays_ready_while_a_key_is_late(private):  # noqa: F811
+    async with cluster(1, policy=private) as net:
+        shop = Shop(net, TOPICS, durable=False)
+        await shop.open(store=None)
+        _, keyless = await shop.add(2, is_open=False)
+        await asyncio.sleep(2)
+        drop_keys(keyless.node)
+        await shop.publish(KEYS, topic="pay.new")
+        await asyncio.sleep(12)
+        await keyless.node.ready(1)
