@@ -452,10 +452,10 @@ async def test_dropped_chunks_of_a_message_that_the_group_has_are_not_late():
         await net.converged()
         ((origin, epoch),) = worker.group.replica.backlog.streams
         feed = worker.group.subscription
-        for dropped_epoch, late_count in ((epoch, 0), (epoch - 1, 13)):
+        for dropped_epoch in (epoch, epoch - 1):
             dropped = SimpleNamespace(origin=origin, epoch=dropped_epoch, first=1, last=13)
             feed.on_message_dropped(net[0].id, dropped, inside.now(worker.node))
-            assert feed.late == late_count
+            assert feed.late == 0
 
 
 @pytest.mark.parametrize("has_seen_backlog", [False, True])
