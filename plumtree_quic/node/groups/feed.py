@@ -102,10 +102,7 @@ class Feed(OrderedSubscription):
         stream = (dropped.origin, dropped.epoch)
         self._chunks.pop((stream, dropped.first), None)
         if self._is_fifo:
-            late_count = self.late
             super().on_message_dropped(origin, dropped, now)
-            if not self._is_needed(stream, dropped.first, dropped.last):
-                self._hold_back.late = late_count
 
     def deliver(
         self,
