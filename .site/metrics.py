@@ -115,8 +115,9 @@ first.
 - `chunks_dropped_memory` applies when incomplete messages exceed both 16 MiB and twice \
 `max_message_size` for one origin, or both 64 MiB and three to four times `max_message_size` in \
 total. Raising `max_message_size` on all nodes raises these limits.
-- `gate_refused` is normal if the [policy](authorization.md#the-policy-file) does not allow \
-some of this node's peers to relay. Otherwise, look for \
+- `gate_refused` counts an item once, however often peers offer it, unless it is forged or comes \
+from a peer that may not relay. It is normal if the [policy](authorization.md#the-policy-file) \
+does not allow some of this node's peers to relay. Otherwise, look for \
 `signature.refused` in the log. In `Node.stats()`, `keys_bad_signature`, `keys_unsigned`, \
 `keys_untrusted`, `keys_revoked`, `keys_out_of_dates`, `keys_too_old` and `keys_too_new` break it \
 down, and `keys_unknown_key` counts messages that wait for a certificate.

@@ -16,6 +16,8 @@ from plumtree_quic.node.pubsub.subscription import (
     AnySubscription,
     OrderedSubscription,
     Subscription,
+    discard_held,
+    held_ranges,
 )
 
 # Reordering and a publisher's restart can hold a message back for this long with nothing missing.
@@ -45,7 +47,7 @@ class Undelivered:
         delivery = self._delivery
         offsets = [delivery.next_offset_of(subscription), *delivery.keyless_offsets(subscription)]
         if isinstance(subscription, OrderedSubscription) and self._can_resume(subscription):
-            for held in subscription.discard_held():
+            for held in discard_held(subscription):
                 self._since = min(self._since, held.arrived_at)
                 offsets.append(held.offset)
             self._suspended_count += 1
@@ -53,7 +55,7 @@ class Undelivered:
 
     def _can_resume(self, subscription: OrderedSubscription) -> bool:
         """Whether a subscription holds back messages, but only for others that are on their way."""
-        held = subscription.held_ranges()
+        held = held_ranges(subscription)
         if _is_feed(subscription) or not held:
             return False
         now = time.monotonic()
@@ -74,7 +76,7 @@ class Undelivered:
         if not (list(delivery.subscriptions) or delivery.has_on_deliver):
             return self._since
         ordered = filter(self._can_resume, delivery.subscriptions.ordered())
-        held = [each.arrived_at for subscription in ordered for each in subscription.held_ranges()]
+        held = [each.arrived_at for subscription in ordered for each in held_ranges(subscription)]
         keyless_since = delivery.key_client.oldest_wait_started_at()
         return min(self._since, delivery.unread_since(), keyless_since, *held)
 

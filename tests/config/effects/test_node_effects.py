@@ -196,6 +196,7 @@ async def test_health_uses_the_node_counters_and_configured_thresholds(pki, monk
         driver.counters.bundles_delivered = 100
         broadcasts.counters.tree_repaired = 60
         driver.measures.pauses.observe(2.5, time.monotonic())
+        inside.status(a).sample()
         reasons = " ".join(a.health().reasons)
         for expected in ("7 announced ranges", "99% full", "60% of bundles", "stalled for 2.5 s"):
             assert expected in reasons
