@@ -14,6 +14,7 @@ from plumtree_quic import SqliteStore
 from plumtree_quic.admin.metrics import render
 from plumtree_quic.config import HealthConfig
 from tests.rigs.incident import incident
+from tests.rigs.marks import needs_prometheus
 from tests.rigs.nodes import node
 from tests.rigs.pages import ROOT, anchors
 from tests.rigs.prometheus import prometheus
@@ -278,6 +279,7 @@ def has_number(result):
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="the process metrics exist only on Linux")
+@needs_prometheus
 async def test_prometheus_answers_every_dashboard_query_with_data(pki, tmp_path):
     # These panels hide series that are 0, and the incident does not raise them.
     quiet = ("Delays by", "Disconnections by", "Rejections by", "Members by", "Map problems")

@@ -2,9 +2,10 @@
 
 import pytest
 
+from tests.rigs.marks import needs_prometheus
 from tests.soak import alerts
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), needs_prometheus]
 
 
 async def test_rolling_update_fires_no_alert():

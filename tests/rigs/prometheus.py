@@ -3,13 +3,11 @@
 import asyncio
 import contextlib
 import json
-import shutil
 import socket
 from pathlib import Path
 from urllib.parse import urlencode
 
 import attrs
-import pytest
 
 from tests.rigs.http import parse, send
 from tests.rigs.relay import free_port
@@ -46,8 +44,6 @@ async def prometheus(folder, targets, *, rules=None, host=SPARE_HOST):
 
     `targets` is a list of addresses, or the path of a file for service discovery.
     """
-    if shutil.which("prometheus") is None:
-        pytest.skip("Prometheus is not installed (Debian's package prometheus has it)")
     job = {"job_name": "plumtree"}
     if isinstance(targets, Path):
         job["file_sd_configs"] = [{"files": [str(targets)], "refresh_interval": "1s"}]
