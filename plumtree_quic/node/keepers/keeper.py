@@ -372,7 +372,7 @@ class Keeper:
             for group in self.directory.groups
             if group.replicas and group.ledger.pending
             if not group.has_answered_since(self._stopping_since)
-            or (group.count_at_risk(self._stopping_since) and not group.problem(now))
+            or (group.at_risk(self._stopping_since) and not group.problem(now))
         ]
         for group in groups:
             self.wake(group)
@@ -380,9 +380,14 @@ class Keeper:
         are_keepers_asked = [
             self._inquiries.ask_before_stopping(group, now)
             for group in self.directory.groups
-            if not self._is_durable and group.count_at_risk(since, claimed_since=since)
+            if not self._is_durable and group.at_risk(since, claimed_since=since)
         ]
         return bool(groups) or any(are_keepers_asked)
+
+    def end_handover(self) -> None:
+        """Note that the node leaves now, so replicas and other keepers stop relying on it."""
+        for group in self.directory.groups:
+            group.end_handover(self._stopping_since)
 
     def save_and_report(self) -> None:
         """Save the ledgers, and report the messages that stop with this node."""
@@ -392,9 +397,12 @@ class Keeper:
         has_asked = self._stopping_since < inf
         since = self._stopping_since if has_asked else time.monotonic() - CALL_TIMEOUT_S
         for group in self.directory.groups:
-            if lost_count := group.count_at_risk(since, claimed_since=self._stopping_since):
-                if not is_durable:
-                    self.directory.lost["abandoned"] += lost_count
+            at_risk = group.at_risk(since, claimed_since=self._stopping_since)
+            lost_count = sum(
+                size_of(ranges) if is_durable else group.ledger.give_up(stream, ranges, "abandoned")
+                for stream, ranges in at_risk.items()
+            )
+            if lost_count:
                 logger.warning(
                     "the node is stopping, and no replica of group %r has %d of its messages; %s",
                     group.ledger.name,

@@ -152,17 +152,13 @@ class Directory:
         """
         served = {each.ledger for each in self.groups if each.replicas and each.ledger.is_loaded}
         for group in [each for each in self.groups if not each.replicas]:
-            successor = next((each for each in group.ledger.versions if each in served), None)
-            if successor is not None or now - group.seen_at > MAX_BACKLOG_AGE_S:
-                yield group, self.remove(group, successor)
+            is_replaced = not served.isdisjoint(group.ledger.versions)
+            if is_replaced or now - group.seen_at > MAX_BACKLOG_AGE_S:
+                yield group, self.remove(group)
 
-    def remove(self, group: KeptGroup, successor: Ledger | None = None) -> int:
-        """Delete a ledger. Count and return the pending messages that `successor` does not have."""
+    def remove(self, group: KeptGroup) -> int:
+        """Delete a ledger. Count and return the pending messages that no other version has."""
         ledger = group.ledger
         self.groups.remove(group)
-        if successor is not None:
-            for stream, seqs in successor.pending.items():
-                ledger.pending.remove(stream, seqs.ranges())
-        count = ledger.pending.size()
-        self.lost["abandoned"] += count
-        return count
+        pending = list(ledger.pending.items())
+        return sum(ledger.give_up(stream, seqs.ranges(), "abandoned") for stream, seqs in pending)

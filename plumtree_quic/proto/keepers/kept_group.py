@@ -11,6 +11,8 @@ The keeper talks to one replica at a time, its target, and follows these rules:
 4. Turn to another replica if the target fails, leaves, or does not take what it was offered.
 5. Count a pending message as lost once neither the keeper, a live replica nor another keeper has
    it. See other_keepers.py.
+6. Once the keeper's node has left, rely on those who had taken its messages over. If they stop
+   too, they hand the messages on or report them.
 """
 
 from collections import deque
@@ -124,6 +126,8 @@ class KeptGroup:
     # An earlier visit, whose replica still holds back messages for this keeper.
     _unlifted: _Visit | None = None
     _failing_since: float = inf
+    # What the replicas held, and the other keepers claimed, when this node left.
+    _handed_over: list[SeqSets[Process]] = attrs.field(factory=list)
     _sweep_at: float = attrs.field(init=False)
     # As of the last sweep: the messages that nobody had, and each stream's oldest that no replica
     # had.
@@ -444,7 +448,7 @@ class KeptGroup:
         missing: SeqSets[Process] = SeqSets()
         unheld = set()
         self.others.expire(now)
-        claims = self.others.claims()
+        claims = self.others.claims() + self._handed_over
         self.uncovered_streams = []
         newest_own = max((each for each in ledger.done if each[0] == self._local_key), default=None)
         for stream in dict.fromkeys([*ledger.pending, *ledger.done]):
@@ -456,7 +460,7 @@ class KeptGroup:
             copies = [retained] if is_full else [retained, *held, *claims]
             missing.add(stream, self._pending_outside(stream, copies))
             for span in missing[stream].ranges() if stream in self._missing else ():
-                ledger.expire(stream, self._missing[stream].within(*span))
+                ledger.give_up(stream, self._missing[stream].within(*span), "expired")
             for first, _ in islice(self._pending_outside(stream, held), 1):
                 unheld.add((stream, first))
             # `accepted_by` can ask about this node's messages after they have expired.
@@ -503,8 +507,19 @@ class KeptGroup:
         """Whether a replica has answered after this time, and was not leaving."""
         return bool(self._staying(since))
 
-    def count_at_risk(self, since: float, *, claimed_since: float = inf) -> int:
-        """Return how many pending messages no such replica holds, and no keeper has claimed."""
-        held = [each.held for each in self._staying(since)] + self.others.claims(claimed_since)
-        spans = (each for key in self.ledger.pending for each in self._pending_outside(key, held))
-        return sum(last - first + 1 for first, last in spans)
+    def _taken_over(self, since: float, claimed_since: float) -> list[SeqSets[Process]]:
+        held = [each.held for each in self._staying(since)]
+        return held + self.others.claims(claimed_since) + self._handed_over
+
+    def end_handover(self, since: float) -> None:
+        """Note that the node leaves. It began to hand over at `since`."""
+        self._handed_over = self._taken_over(since, since)
+
+    def at_risk(self, since: float, *, claimed_since: float = inf) -> dict[Process, list[Range]]:
+        """Return the pending messages that no staying replica holds, and no keeper has claimed."""
+        held = self._taken_over(since, claimed_since)
+        return {
+            stream: ranges
+            for stream in self.ledger.pending
+            if (ranges := list(self._pending_outside(stream, held)))
+        }

@@ -1,7 +1,8 @@
 """A keeper's record of what one durable group has done with its messages.
 
 Invariant: a retained message on the group's topics is pending until a replica reports it as done,
-or until it is counted in `lost`. The messages themselves stay in the store or the cache.
+or until it is counted in `lost`, by the last version of the ledger that has it. The messages
+themselves stay in the store or the cache.
 """
 
 import sys
@@ -121,11 +122,16 @@ class Ledger:
         self.is_changed |= bool(done)
         self.pending.remove(stream, done)
 
-    def expire(self, stream: Process, ranges: Sequence[Range]) -> None:
-        """Give up pending messages that no keeper or replica has."""
-        self.lost["expired"] += size_of(ranges)
+    def give_up(self, stream: Process, ranges: Sequence[Range], reason: str) -> int:
+        """Remove pending messages. Count and return those that no other version has as pending."""
         self.is_changed |= bool(ranges)
         self.pending.remove(stream, ranges)
+        for other in self.versions:
+            if (pending := other.pending.get(stream)) is not None:
+                ranges = [part for each in ranges for part in pending.missing(*each)]
+        lost_count = size_of(ranges)
+        self.lost[reason] += lost_count
+        return lost_count
 
     def trim(self, stream: Process, oldest: int, *, is_needed: bool) -> None:
         """Bound the sets of a stream whose oldest retained message is `oldest`, or 0 for none."""
