@@ -1,5 +1,7 @@
 """Each check of `scripts/soak system` fails on a history that violates it, and only then."""
 
+from math import inf
+
 import attrs
 import pytest
 
@@ -20,7 +22,7 @@ from tests.soak.system.history import (
     Request,
     Sent,
 )
-from tests.soak.system.plan import Plan
+from tests.soak.system.plan import LARGE_BYTES, Plan
 
 
 class Story:
@@ -401,6 +403,29 @@ def test_lost_message_is_reported_once(counts, violated):
     story.partition("reader-1", 10.0, 200.0)
     story["reader-1"].losses += [(300.0, "tree_ids_missed", count) for count in counts]
     assert story.violated == violated
+
+
+def test_lost_job_is_reported_under_one_reason(group):
+    group.publish(1.0)
+    group["worker#1"].stopping_at = group["worker#2"].stopping_at = 2.0
+    group["worker#1"].closed_at = group["worker#2"].closed_at = 9.0
+    group["worker#1"].backlog.add(group.history.sent[0].id)
+    group["worker#1"].losses.append((9.0, "group_dropped_abandoned", 1))
+    assert group.violated == []
+    group["worker#1"].losses.append((9.0, "group_dropped_overflow", 1))
+    assert group.violated == ["reports are true"]
+
+
+def test_unfinished_large_message_is_reported_only_if_its_publisher_could_not_say_so(group):
+    sent = group.publish(1.0, size=LARGE_BYTES[0])
+    group.history.unnumbered.append(attrs.evolve(sent, number=-1))
+    sent.id = None
+    sent.accepted_at = inf
+    group.end("api-1", 2.0, is_graceful=True)
+    group["worker#1"].losses.append((9.0, "group_dropped_abandoned", 1))
+    assert group.violated == ["reports are true"]
+    group.partition("api-1", 1.1, 8.0)
+    assert group.violated == []
 
 
 def test_running_node_must_count_what_on_gap_announces():

@@ -19,8 +19,10 @@ from tests.soak.system.exemptions import (
     uses_for_loss,
 )
 from tests.soak.system.history import ALWAYS, GROUP, WITNESS
+from tests.soak.system.plan import LARGE_BYTES
 
 REJECTIONS = ("gate_refused", "messages_revoked", "tree_refused", "bundles_not_allowed")
+JOB_PREFIXES = ("kept_", "group_dropped_")
 
 
 def check_delivery(history):
@@ -70,7 +72,9 @@ def check_reports(history):
                     "reports are true", text, first_use("rejection", history, process, at)
                 )
                 continue
-            known = counted[reporter, reason]
+            # A job is lost once, whatever the reason. A missing message is counted by each layer
+            # that misses it, such as the tree, the reassembler and a FIFO subscription.
+            known = counted[reporter, "job" if reason.startswith(JOB_PREFIXES) else reason]
             found = dict(itertools.islice(reportable(history, process, at, reason, known), count))
             known.update(found)
             use = next(iter(found.values())) if len(found) == count else None
@@ -80,7 +84,7 @@ def check_reports(history):
 def reportable(history, process, at, reason, counted):
     """Yield each message that a process may report for this reason, with the exemption."""
     receivers = [each for each in history.processes if each.name == process.name]
-    is_about_jobs = reason.startswith(("kept_", "group_dropped_"))
+    is_about_jobs = reason.startswith(JOB_PREFIXES)
     for sent in history.sent if is_about_jobs else history.sent + history.unnumbered:
         if sent.began_at > at or sent in counted:
             continue
@@ -112,12 +116,27 @@ def _use_for_job(history, process, sent):
     if not (is_holder and sent.topic.startswith("orders.")):
         return None
     if sent.accepted_at == inf:
-        return first_use("not received", history, history.processes_of(GROUP), sent)
+        # Its chunks do not show that `broadcast()` failed, so a fault that held up some will do.
+        replicas = history.processes_of(GROUP)
+        parts = [sent, *_chunks_of(history, sent)]
+        found = (first_use("not received", history, replicas, each) for each in parts)
+        return next(filter(None, found), None)
     if not is_settled(history, GROUP, sent):
         return next(uses_for_loss(history, GROUP, sent), None)
     if (GROUP, sent.number) in history.dead_letters and sent.failures != ALWAYS:
         return next(uses("given up", history, sent), None)
     return first_use("false report", history, process, sent)
+
+
+def _chunks_of(history, sent):
+    """Return the chunks that a publisher sent of a large message that it did not finish."""
+    return [
+        each
+        for each in history.unnumbered
+        if (each.publisher, each.topic) == (sent.publisher, sent.topic)
+        and sent.size >= each.size >= LARGE_BYTES[0]
+        and each.began_at >= sent.began_at
+    ]
 
 
 def check_gaps(history):
