@@ -37,6 +37,11 @@ class ClientReports:
             for text in stuck[:MAX_STUCK_SUBSCRIBERS]
         ]
         subscribers.failures.add_losses({reason: lost.get(reason, 0) for reason in LOSS_REASONS})
+        assert self._lifecycle.parts is not None
+        self._lifecycle.parts.delivery.subscriptions.count_client_losses(
+            dropped=lost.get("subscription_dropped", 0),
+            overflows=lost.get("subscription_overflows", 0),
+        )
         return {}, b""
 
     def close(self) -> None:

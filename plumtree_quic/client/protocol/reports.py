@@ -1,4 +1,4 @@
-"""Tells the node about the losses and stuck calls of a client's subscribers."""
+"""Tells the node about the losses of a client, and the stuck calls of its subscribers."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -43,6 +43,11 @@ class Reporter:
     _last_call: ClientCall | None = None
     _has_stuck_calls: bool = False
 
+    def report_loss(self, session: Session, reason: str, count: int) -> None:
+        """Report a loss now. A blocking client without subscribers has no thread to do it later."""
+        self._unsent[reason] += count
+        self.send(session)
+
     def send(self, session: Session | None, *, is_last: bool = False) -> None:
         """Report to `session`. Losses wait for a node that accepts reports, one at a time."""
         stuck = []
@@ -66,6 +71,9 @@ class Reporter:
             self._has_stuck_calls = bool(stuck)
 
     def _on_done(self, losses: Counter[str], call: ClientCall) -> None:
+        if call.error is None:
+            if self._unsent:
+                self.send(call.session)
         # A node that finds the report invalid, or denies it, would reject it again.
-        if call.error is not None and not isinstance(call.error, ConfigError | NotAllowed):
+        elif not isinstance(call.error, ConfigError | NotAllowed):
             self._unsent += losses

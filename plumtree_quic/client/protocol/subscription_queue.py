@@ -41,6 +41,7 @@ class SubscriptionQueue:
         is_open: whether more messages may arrive.
         dead_letter: a topic for which the node checks the permission to publish.
         on_dead_letter_error: called with the reason if that check fails.
+        on_loss: called with a reason and a count when the buffer overflows.
     """
 
     def __init__(
@@ -57,6 +58,7 @@ class SubscriptionQueue:
         self.grant_credit: Callable[[int], None] = _do_nothing
         self.dead_letter: str | None = None
         self.on_dead_letter_error: Callable[[str], None] = _do_nothing
+        self.on_loss: Callable[[str, int], None] = _do_nothing
         self.has_started = False
         self.is_open = True
         self.waiters: WaiterSet = set()
@@ -111,6 +113,7 @@ class SubscriptionQueue:
             # earlier, an update published before the subscription started would be missed.
             self._has_unreported_gap = False
             self.buffer.append_gap()
+        dropped_before = self.buffer.dropped
         while frames and self.is_open:
             messages = []
             while frames and (header := frames[0][0].get("message")):
@@ -118,9 +121,12 @@ class SubscriptionQueue:
                 messages.append(decode_message(header, frames.popleft()[1], ack))
             if (error := self.buffer.add(messages)) is not None:
                 self.close(error)
+                self.on_loss("subscription_overflows", 1)
             elif frames:  # the next frame is a gap
                 frames.popleft()
                 self.buffer.append_gap()
+        if dropped_count := self.buffer.dropped - dropped_before:
+            self.on_loss("subscription_dropped", dropped_count)
         wake(self.waiters)
 
     def restore_gap(self) -> None:

@@ -382,6 +382,7 @@ class Connection:
             return
         self._queues[queue] = call
         call.on_change = partial(self._deliver, queue)
+        queue.on_loss = partial(self.reporter.report_loss, session)
         queue.unsubscribe = partial(session.cancel, call)
         queue.grant_credit = partial(session.grant_credit, call)
 

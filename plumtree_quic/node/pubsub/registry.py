@@ -80,7 +80,7 @@ class SubscriptionRegistry:
         self._collected: deque[AnySubscription] = deque()
         self.catch_ups: list[CatchUp] = []
         self.delivered_offsets: dict[str, int] = {}
-        # Totals from closed subscriptions.
+        # Totals from closed subscriptions, and from the buffers of clients.
         self._dropped = 0
         self._overflows = 0
         self._gaps = 0
@@ -190,6 +190,11 @@ class SubscriptionRegistry:
     def count_gaps(self, count: int) -> None:
         """Count gaps of subscriptions that have already closed."""
         self._gaps += count
+
+    def count_client_losses(self, *, dropped: int, overflows: int) -> None:
+        """Count what a client has lost because its own buffers were full."""
+        self._dropped += dropped
+        self._overflows += overflows
 
     def ordered(self) -> list[OrderedSubscription]:
         """Return the subscriptions with order="fifo"."""

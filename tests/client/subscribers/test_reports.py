@@ -3,11 +3,13 @@
 import asyncio
 import contextlib
 import threading
+from unittest.mock import Mock
 
 import pytest
 
 from plumtree_quic import AsyncClient, Client, ConfigError, MemoryStore
 from plumtree_quic.admin.client_reports import ClientReports
+from plumtree_quic.client.protocol.reports import Reporter
 from plumtree_quic.client.transport import connection, workers
 from plumtree_quic.observe import callback_health
 from plumtree_quic.testing import fake_nodes
@@ -87,6 +89,55 @@ async def test_close_reports_what_is_not_recovered(
         await close(client)
         may_end.set()
     assert losses.total() == losses["messages_abandoned"] == count
+
+
+@pytest.mark.parametrize(
+    ("when_full", "reason", "count"),
+    [
+        ("drop_oldest", "subscription_dropped", 8),
+        ("drop_newest", "subscription_dropped", 8),
+        ("disconnect", "subscription_overflows", 1),
+    ],
+)
+async def test_overflow_of_an_iterator_reaches_on_loss_once(
+    pki, tmp_path, client, when_full, reason, count
+):
+    async def run(function, *arguments):
+        if isinstance(client, AsyncClient):
+            return await function(*arguments)
+        return await asyncio.to_thread(function, *arguments)
+
+    delegate = Losses()
+    async with (
+        serving(pki, tmp_path, delegate=delegate) as node,
+        contextlib.AsyncExitStack() as stack,
+    ):
+        options = {"buffer": 2, "when_full": when_full}
+        if isinstance(client, AsyncClient):
+            messages = await stack.enter_async_context(client.subscribe("orders", **options))
+        else:
+            messages = await asyncio.to_thread(client.subscribe, "orders", **options)
+        for _ in range(10):
+            await node.broadcast(b"", "orders")
+            await asyncio.sleep(0)
+        async with asyncio.timeout(WAIT_S):
+            while node.stats()[reason] < count:
+                await run(client.members)  # a blocking client reads its socket only during a call
+        assert messages.dropped == node.stats()["subscription_dropped"]
+        await close(client)
+    assert delegate.counts == {reason: count}
+
+
+def test_loss_during_a_report_is_sent_once_that_has_been_answered():
+    session = Mock(is_open=True, accepts_reports=True)
+    first = session.start.return_value = Mock(is_done=False, error=None, session=session)
+    reporter = Reporter()
+    for count in (1, 2, 3):
+        reporter.report_loss(session, "subscription_dropped", count)
+    first.is_done = True
+    first.on_change(first)
+    reports = [each.args[0]["lost"] for each in session.start.call_args_list]
+    assert reports == [{"subscription_dropped": 1}, {"subscription_dropped": 5}]
 
 
 async def test_losses_wait_for_the_next_node(pki, tmp_path, client, caplog):
