@@ -4,9 +4,12 @@ from enum import IntEnum
 
 import attrs
 
-MAX_BUILTIN_BYTES = 160_000
+MAX_BUILTIN_BYTES = 810_000
 """The largest call to a built-in handler, whatever `max_message_size` is."""
 BUILTINS_SINCE = (1, 3)
+LARGE_BUILTINS_SINCE = (1, 5)
+MAX_LEGACY_BUILTIN_BYTES = 160_000
+"""The largest such call before LARGE_BUILTINS_SINCE."""
 
 
 class DirectKind(IntEnum):

@@ -7,9 +7,11 @@ import sys
 import pytest
 
 from plumtree_quic import MemoryStore, Node, NodeClosed, PlumtreeConfig
+from plumtree_quic.messages.direct import MAX_LEGACY_BUILTIN_BYTES
 from plumtree_quic.node.application import ApplicationStatus
-from plumtree_quic.proto.groups import horizon
+from plumtree_quic.proto.groups import horizon, page_size
 from plumtree_quic.proto.groups.peer import Peer
+from plumtree_quic.wire.groups import pack_report
 from tests.compat.conftest import HERE, between
 from tests.compat.group_member import TOPICS
 from tests.compat.test_private_topics import Member
@@ -17,7 +19,7 @@ from tests.rigs import inside
 from tests.rigs.private import policy_text
 from tests.rigs.site import Site
 from tests.rigs.waiting import WAIT_S, until
-from tests.rigs.workers import Losses
+from tests.rigs.workers import Losses, Worker
 
 pytestmark = [pytest.mark.slow, between("0.4.0", "0.4.0")]
 
@@ -261,4 +263,31 @@ async def test_released_replica_waits_for_its_horizon_instead_of_getting_barrier
     await until(lambda: len(handled) + calls.read_text().count("end") == 3)
     ended = [int(line.split()[1]) for line in calls.read_text().splitlines() if "end" in line]
     assert handled + ended == [0, 1, 2]
+    await assert_undisturbed(second)
+
+
+async def test_released_replica_gets_only_small_pages(mixed, environ, is_old, monkeypatch):
+    monkeypatch.setattr(page_size, "LONG_PATH_RTT_S", 1e-9)
+    monkeypatch.setattr(page_size, "TARGET_S", 1e6)
+    monkeypatch.setattr(page_size, "MAX_TARGET_S", 1e6)
+    reports = record_results(monkeypatch, Peer, "start_report")
+    web = await mixed.run(mixed.node("web"))
+    first = mixed.node("replica-a", web)
+    worker = Worker(
+        first,
+        TOPICS,
+        is_open=False,
+        group="billing",
+        replicas="/node/replica-*",
+        key=lambda message: message.headers["key"],
+    )
+    await mixed.run(first)
+    await web.broadcast(b"0", "orders", headers=KEY)
+    await web.broadcast(b"1".ljust(900_000), "orders", headers=KEY)
+    await until(lambda: worker.group.stats().backlog == 2)
+    second = await mixed.spawn(environ, "group_member.py", "replica-b", web.address)
+    await second.expect("at")
+    worker.gate.set()
+    largest = max(len(pack_report(each)) for each in reports)
+    assert (largest <= MAX_LEGACY_BUILTIN_BYTES) is is_old
     await assert_undisturbed(second)

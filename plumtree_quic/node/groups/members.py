@@ -132,6 +132,10 @@ class GroupMembers:
             return 0
         return member.record.minor
 
+    def rtt_s(self, member: NodeId) -> float:
+        """See `Members`."""
+        return self._driver.direct.large_builtin_rtt_s(member)
+
     def may_read(self, member: NodeId, topic: str) -> bool:
         """See `Members`."""
         return self._driver.policy.may_read(member, topic)

@@ -15,7 +15,7 @@ from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import ForwardedBundle, Process
 from plumtree_quic.messages.keepers import Answer, Offer
 from plumtree_quic.node.keepers.archive import Archive
-from plumtree_quic.proto.groups.forwarder import PAGE_BYTES
+from plumtree_quic.proto.groups.page_size import PAGE_BYTES
 from plumtree_quic.proto.keepers.kept_group import FIRST_CALL_TIMEOUT_S, KeptGroup
 from plumtree_quic.store.contract import StoredBundle
 

@@ -60,8 +60,11 @@ class Builtins:
         elif not announced_size:
             self._respond(builtin, peer, seq, call.payload)
         elif (transfer := transport.receive_large(peer, False, seq, announced_size)) is not None:
+            # A caller that has timed out sends no more pieces, and may need the memory for a retry.
+            expiry = transport.loop.call_later(call.timeout_s, transport.release, transfer)
 
             def on_payload(future: "asyncio.Future[bytes | None]") -> None:
+                expiry.cancel()
                 transport.release(transfer)
                 if (payload := future.result()) is not None and transport.link(peer) is not None:
                     self._respond(builtin, peer, seq, payload)

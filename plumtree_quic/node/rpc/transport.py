@@ -25,6 +25,7 @@ from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.net.interface import LinkProtocol
 from plumtree_quic.node.state import NodeState
 from plumtree_quic.proto.membership.members import MemberInfo
+from plumtree_quic.wire.calls import is_builtin_name
 
 CONNECT_TIMEOUT_S = 10.0
 LOOPBACK_RTT_S = 0.000_1
@@ -219,7 +220,9 @@ class RpcTransport:
         call_header = wire.pack_call(attrs.evolve(call, payload=b""))
         announcement = wire.pack_large_announcement(len(call.payload), call_header)
         seq = self.send(target, DirectKind.LARGE_CALL, announcement)
-        transfer = OutgoingTransfer(target, False, seq, call.payload, lambda: None)
+        transfer = OutgoingTransfer(
+            target, False, seq, call.payload, lambda: None, is_paced=not is_builtin_name(call.name)
+        )
         self.channel.offer(transfer)
         return transfer
 

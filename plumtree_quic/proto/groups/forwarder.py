@@ -10,11 +10,10 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.groups import ForwardedBundle, Process
 from plumtree_quic.proto.groups.backlog import Backlog, Parcel
 from plumtree_quic.proto.groups.members import Members
+from plumtree_quic.proto.groups.page_size import PAGE_BYTES, PageSize
 from plumtree_quic.proto.groups.sets import SeqSets
 
-# Small enough for one frame. A larger bundle travels alone.
-PAGE_BYTES = 40_000
-# How many messages are examined at a time.
+# How many messages are examined at a time. This also limits the time to verify a large page.
 SLICE_MESSAGES = 1_000
 # Gossip and the next report have this long before a bundle is forwarded to a replica that lacks it.
 FORWARD_DELAY_S = 1.0
@@ -22,8 +21,6 @@ FORWARD_DELAY_S = 1.0
 MAX_BACKLOG_AGE_S = 86_400.0
 # A forwarded bundle that the peer still lacks is sent again after this.
 REFORWARD_INTERVAL_S = 30.0
-
-Page = list[tuple[Parcel, ForwardedBundle]]
 
 
 @attrs.define(eq=False, repr=False)
@@ -37,6 +34,10 @@ class Forwarder:
     _is_searching: bool = False
     _examined: SeqSets[Process] = attrs.field(factory=SeqSets)
     _examined_since: float = -inf
+    _page_size: PageSize = attrs.field(factory=PageSize)
+    # The page in flight.
+    _page: list[tuple[Parcel, ForwardedBundle]] = attrs.field(factory=list)
+    _page_bytes: int = 0
 
     @property
     def is_busy(self) -> bool:
@@ -52,12 +53,12 @@ class Forwarder:
         self._is_searching = True
         self._refill(backlog, peer)
 
-    def pop_page(self, backlog: Backlog, peer: NodeId) -> tuple[Page, list[ForwardedBundle]]:
-        """Return the next page, and its bundles without repeated certificate chains."""
-        page: Page = []
-        bundles = []
+    def pop_page(self, backlog: Backlog, peer: NodeId, now: float) -> list[ForwardedBundle]:
+        """Return the next page, without repeated certificate chains. Call `finish_page` next."""
+        bundles: list[ForwardedBundle] = []
         chains = set()
         size = 0
+        limit = 0
         while self._queue:
             parcel, bundle = self._queue[0]
             is_received = self._received[parcel.stream].covers(parcel.first, parcel.last)
@@ -65,22 +66,29 @@ class Forwarder:
                 chain = () if bundle.chain in chains else bundle.chain
                 size += len(bundle.raw) + len(bundle.origin)
                 size += sum(map(len, chain)) + sum(map(len, bundle.offered_topics or ()))
-                if page and size > PAGE_BYTES:
-                    break
+                if bundles and size > PAGE_BYTES:
+                    limit = limit or self._page_size.limit(self._members.rtt_s(peer), now)
+                    if size > limit:
+                        break
                 chains.add(bundle.chain)
-                page.append((parcel, bundle))
+                self._page.append((parcel, bundle))
+                self._page_bytes = size
                 bundles.append(attrs.evolve(bundle, chain=chain))
             self._queue.popleft()
         self._refill(backlog, peer)
-        return page, bundles
+        return bundles
 
     def reconsider(self) -> None:
         """Examine every parcel again, because the policy has changed."""
         self._examined.clear()
 
-    def put_back(self, page: Page) -> None:
-        """Queue a page that was not delivered."""
-        self._queue.extendleft(reversed(page))
+    def finish_page(self, sent_at: float, now: float, *, is_delivered: bool) -> None:
+        """Note the outcome of a report, and queue its page again if it was not delivered."""
+        if self._page:
+            self._page_size.on_sent(self._page_bytes, sent_at, now, is_taken=is_delivered)
+            if not is_delivered:
+                self._queue.extendleft(reversed(self._page))
+            self._page = []
 
     def _refill(self, backlog: Backlog, peer: NodeId) -> None:
         if self._queue or not self._is_searching:

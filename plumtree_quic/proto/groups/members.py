@@ -29,6 +29,9 @@ class Members(Protocol):
     def minor_of(self, process: Process) -> int:
         """Return the highest minor wire version of a process, or 0 if it is unknown."""
 
+    def rtt_s(self, member: NodeId) -> float:
+        """Return the round-trip time to a member, or 0 unless its link takes large pages."""
+
     def may_read(self, member: NodeId, topic: str) -> bool:
         """Whether the policy allows the member to read the topic."""
 

@@ -1,0 +1,48 @@
+"""Chooses how many bytes of bundles go into one report or offer.
+
+One call is in flight at a time, and the receiver takes its page whole or not at all, which keeps
+the messages in order. Small pages would leave a long path idle, so there they grow to what the path
+delivers in a few round trips.
+"""
+
+from math import inf
+
+import attrs
+
+from plumtree_quic.messages.direct import MAX_BUILTIN_BYTES, MAX_LEGACY_BUILTIN_BYTES
+
+# Small enough for one frame. A larger bundle travels alone.
+PAGE_BYTES = 40_000
+# Leaves as much space for the rest of the call as a small page does.
+MAX_PAGE_BYTES = MAX_BUILTIN_BYTES - MAX_LEGACY_BUILTIN_BYTES
+# On a shorter path, small pages reach several MB/s, and do not delay the node's other traffic.
+LONG_PATH_RTT_S = 0.005
+# How long a page should take, since the next results wait behind it: a base and some round trips,
+# but at most half of the shortest timeout for a call with bundles.
+TARGET_S = 0.2
+TARGET_ROUND_TRIPS = 3
+MAX_TARGET_S = 1.5
+# After a large page has failed, pages stay small for this multiple of the time that it wasted.
+BACKOFF_RATIO = 3
+
+
+@attrs.define(eq=False, repr=False)
+class PageSize:
+    """The page size for one receiver. Call `on_sent` after each call with bundles."""
+
+    _bytes_per_s: float = 0.0
+    _small_until: float = -inf
+
+    def limit(self, rtt_s: float, now: float) -> int:
+        """Return the size of the next page. `rtt_s` is 0 if the receiver needs small ones."""
+        if rtt_s < LONG_PATH_RTT_S or now < self._small_until:
+            return PAGE_BYTES
+        target_s = min(TARGET_S + TARGET_ROUND_TRIPS * rtt_s, MAX_TARGET_S)
+        return max(PAGE_BYTES, min(int(self._bytes_per_s * target_s), MAX_PAGE_BYTES))
+
+    def on_sent(self, size: int, sent_at: float, now: float, *, is_taken: bool) -> None:
+        """Note the outcome of a page."""
+        elapsed_s = now - sent_at
+        self._bytes_per_s = size / max(elapsed_s, LONG_PATH_RTT_S) if is_taken else 0.0
+        if not is_taken and size > PAGE_BYTES:
+            self._small_until = now + BACKOFF_RATIO * elapsed_s
