@@ -16,6 +16,7 @@ from plumtree_quic.messages import Frame
 from plumtree_quic.messages.broadcast import (
     Announcement,
     Behind,
+    Checkpoint,
     Chunk,
     CoverageQuery,
     CoverageReply,
@@ -313,6 +314,10 @@ STREAMS: dict[str, tuple[Frame, ...]] = {
     "pages of a digest": (
         Digest((DigestEntry(KEY_B, EPOCH, ((1, 39),)),), is_last=False, seen_only=True, round=1),
         Digest((), round=31),
+    ),
+    "checkpoint": (
+        Checkpoint(KEY_B, 1_500, (DigestEntry(KEY_A, EPOCH, ((1, 40), (44, 44))),)),
+        Checkpoint(KEY_B, 0, ()),
     ),
     "digest hashes": (
         DigestHashes(bytes(range(256)) * 8, round=1, is_joining=True),

@@ -117,6 +117,21 @@ LIMITS = {
             b"\x13" + pack(KEY_A, 1, tuple((each, each) for each in range(1, n + 1)), 1)
         ),
     ),
+    "entries in a checkpoint": (
+        256,
+        lambda n: sync(b"\x47" + pack(KEY_B, 0, ((KEY_A, 1, ()),) * n)),
+    ),
+    "ranges in a checkpoint": (
+        256,
+        lambda n: sync(
+            b"\x47"
+            + pack(
+                KEY_B,
+                0,
+                ((KEY_A, 1, ((1, 1),)), (KEY_A, 2, tuple((each, each) for each in range(1, n)))),
+            )
+        ),
+    ),
     "keys of records": (4_096, lambda n: sync(b"\x45" + KEY_A * n)),
     "records in a frame": (256, lambda n: sync(b"\x46" + pack((record(),) * n, (), ()))),
     "busy addresses": (16, lambda n: sync(b"\x46" + pack((), (), ("a",) * n))),
