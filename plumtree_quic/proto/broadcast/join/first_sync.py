@@ -40,9 +40,11 @@ class FirstSync:
     # The first digest from each peer that is also joining.
     _joiner_pages: dict[NodeId, list[Digest]] = attrs.field(factory=dict)
     _member_wait_deadline: float = inf
+    _peer_epochs: dict[NodeId, int] = attrs.field(factory=dict)
 
-    def link_up(self, peer: NodeId, now: float) -> bool:
+    def link_up(self, peer: NodeId, epoch: int, now: float) -> bool:
         """Return whether to request the baseline on this new link."""
+        self._peer_epochs.setdefault(peer, epoch)
         if self._awaited_peer is not None or peer in self._joiner_pages:
             return False
         self._select_source(peer, now)
@@ -103,9 +105,9 @@ class FirstSync:
             self.deadline = min(now + DIGEST_TIMEOUT_S, self._overall_deadline)
         return is_baseline
 
-    def joiners(self) -> set[MemberKey]:
-        """Return the keys of the peers that are also joining."""
-        return {member_key(peer) for peer in self._joiner_pages}
+    def joiners(self) -> dict[MemberKey, int]:
+        """Return the key and epoch of each peer that is also joining."""
+        return {member_key(peer): self._peer_epochs[peer] for peer in self._joiner_pages}
 
     def finish(self, *, from_member: bool) -> tuple[list[Digest], list[tuple[NodeId, Digest]]]:
         """End the first sync, and return (fallback baseline pages, buffered pages by sender).
@@ -114,6 +116,7 @@ class FirstSync:
         """
         joiners = self._joiner_pages
         self._joiner_pages = {}
+        self._peer_epochs = {}
         buffered = self._buffered_pages
         self._buffered_pages = []
         fallback_pages: list[Digest] = []

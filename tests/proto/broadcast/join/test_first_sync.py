@@ -190,6 +190,16 @@ def test_messages_of_another_joiner_are_new_in_any_digest():
     assert grafts(me.receive(P[1], received, 0.4)) == [(P[1], ((1, 3),), False)]
 
 
+def test_earlier_processes_of_another_joiner_are_history():
+    me = core(config=LAN)
+    me.link_up(P[0], 0.0, epoch=2)
+    me.receive(P[0], joiners_hashes(), 0.01)
+    me.receive(P[0], digest(), 0.01)
+    me.link_up(P[1], 0.3)
+    received = digest(("p0", 1, ((1, 90),)), ("p0", 2, ((1, 3),)))
+    assert grafts(me.receive(P[1], received, 0.4)) == [(P[1], ((1, 3),), False)]
+
+
 def test_reconnect_between_two_joiners_does_not_raise_the_baseline():
     me = core(config=LAN)
     me.link_up(P[0], 0.0)
