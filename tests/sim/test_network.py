@@ -182,6 +182,20 @@ def test_frames_for_a_paused_process_are_buffered():
     assert pair.b.datagrams == [(105.0, Ping(bytes(8)))]
 
 
+@pytest.mark.parametrize("loss", [0.0, 0.1])
+def test_keepalives_keep_a_quiet_link_open(loss):
+    pair = Pair(attrs.evolve(LAN_CONDITIONS, loss=loss))
+    pair.time.run(20 * IDLE_TIMEOUT_S)
+    assert pair.link.is_up()
+
+
+def test_quiet_link_to_a_dead_peer_times_out():
+    pair = Pair()
+    pair.b.asleep = True
+    pair.time.run(60.0)
+    assert pair.a.downs == [(pytest.approx(100.0 + IDLE_TIMEOUT_S), "idle")]
+
+
 def test_dead_peer_is_detected_by_idle_timeout():
     pair = Pair()
     pair.end.send(direct(1))
