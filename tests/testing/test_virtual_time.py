@@ -12,6 +12,7 @@ import pytest
 
 from plumtree_quic import (
     ConfigError,
+    Delegate,
     LocalProtocolError,
     MemoryStore,
     Node,
@@ -20,10 +21,13 @@ from plumtree_quic import (
     StorageConfig,
     TimedOut,
 )
+from plumtree_quic.config import SyncConfig
 from plumtree_quic.node.join import UNRESPONSIVE_SEEDS_WARNING_S
+from plumtree_quic.security.pki.identity import NOT_ADMITTED
 from plumtree_quic.testing import cluster, fake_nodes, run_in_virtual_time
 from tests.rigs import inside
-from tests.rigs.waiting import WAIT_S
+from tests.rigs.site import ALLOW_ALL
+from tests.rigs.waiting import WAIT_S, until
 
 
 class Prices:
@@ -437,3 +441,65 @@ def test_nodes_do_not_sign_if_signing_is_off(run):
             return inside.driver(b).keys.signer
 
     assert run(send()) is None
+
+
+def test_quiet_links_stay_up_if_probes_are_rarer_than_the_idle_timeout():
+    async def idle():
+        config = PlumtreeConfig.lan(
+            probe_interval=30.0,
+            suspicion_timeout=60.0,
+            maintenance_interval=60.0,
+            sync=SyncConfig(sync_interval=60.0),
+        )
+        async with cluster(3, config=config) as net:
+            await asyncio.sleep(5.0)
+            before = [node.stats()["links_up"] for node in net]
+            await asyncio.sleep(200.0)
+            assert [node.stats()["links_up"] for node in net] == before
+
+    run_in_virtual_time(idle())
+
+
+class SecurityEvents(Delegate):
+    def __init__(self):
+        self.events = []
+
+    def on_security_event(self, kind, fields):
+        if "cause" in fields:
+            self.events.append((kind, fields["peer"].name, fields["reason"]))
+
+
+@pytest.mark.parametrize("run", [asyncio.run, run_in_virtual_time])
+@pytest.mark.parametrize(
+    ("rule", "expected"),
+    [
+        (
+            '[deny_certificates]\nidentities = ["spiffe://test/node/b"]',
+            ("revoked.closed", "b", "certificate is denied by the policy"),
+        ),
+        (
+            '[[deny]]\nidentities = ["/node/b"]\nmay = ["join"]',
+            ("link.not_admitted", "b", NOT_ADMITTED),
+        ),
+    ],
+    ids=["revoked", "denied"],
+)
+def test_policy_change_closes_the_links_that_it_denies(run, rule, expected, tmp_path):
+    policy = tmp_path / "policy.toml"
+    policy.write_text(ALLOW_ALL)
+    delegate = SecurityEvents()
+
+    async def deny():
+        async with (
+            cluster(0) as net,
+            net.node("a", policy=policy, delegate=delegate) as a,
+            net.node("b"),
+            net.node("c"),
+        ):
+            await net.converged()
+            policy.write_text(f"{ALLOW_ALL}\n{rule}\n")
+            a.reload_policy()
+            await until(lambda: [peer.node_id.name for peer in a.peers()] == ["c"])
+            await until(lambda: expected in delegate.events)
+
+    run(deny())
