@@ -28,6 +28,9 @@ LOAD_TIMEOUT_S = 10.0
 # How long a copy with a file tries to catch up first. Seeds get 3.5 s to respond.
 CATCH_UP_TIMEOUT_S = 4.0
 READY_POLL_S = 0.05
+# How long a loading copy waits for a link to a writer, before it also dials the next one. Even if
+# none of MAX_STARTUP_DIALS writers is reachable, their requests time out within LOAD_TIMEOUT_S.
+DIAL_STAGGER_S = 0.5
 # The pause between attempts to load a map whose entries are withheld, which can go on for long.
 REFUSED_PAUSE_S = 2.0
 # The first minor version of wire protocol 1 whose copies dial a writer for their neighbors.
@@ -162,21 +165,47 @@ class MapSync:
                 planner.end_round(time.monotonic(), had_news=self.comparisons.repaired > repaired)
 
     async def _load(self, driver: Driver, planner: Planner, is_cut_off: Callable[[], bool]) -> None:
-        """Ask the writers in turn, until the copy is complete."""
+        """Ask the writers, until the copy is complete."""
         copy = self.copy
         refusals = self.comparisons.refusals
+
+        def is_complete() -> bool:
+            now = time.monotonic()
+            copies = self.copies(driver)
+            if self.comparisons.is_refused or refusals.withheld(now):
+                return False
+            may_start = copy.may_write(driver.node_id) and (copy.has_file or not is_cut_off())
+            return planner.is_ready(copies, now, may_start=may_start, has_file=copy.has_file)
+
         while not copy.is_ready:
-            for writer in [*planner.startup_writers(self.copies(driver)), None]:
-                await self._compare(planner, writer)
-                is_writer = copy.may_write(driver.node_id)
-                may_start = is_writer and (copy.has_file or not is_cut_off())
-                copies = self.copies(driver)
-                now = time.monotonic()
-                if self.comparisons.is_refused or refusals.withheld(now):
-                    continue
-                if planner.is_ready(copies, now, may_start=may_start, has_file=copy.has_file):
-                    return
-            await asyncio.sleep(REFUSED_PAUSE_S if refusals.withheld(now) else MIN_PAUSE_S)
+            writers = planner.startup_writers(self.copies(driver))
+            if await self._ask_until(is_complete, planner, writers):
+                return
+            is_withheld = refusals.withheld(time.monotonic())
+            await asyncio.sleep(REFUSED_PAUSE_S if is_withheld else MIN_PAUSE_S)
+
+    async def _ask_until(
+        self, is_complete: Callable[[], bool], planner: Planner, writers: list[NodeId]
+    ) -> bool:
+        """Ask the writers in turn, but dial past unreachable ones. Return `is_complete()`."""
+        calls: list[asyncio.Task[None]] = []
+        try:
+            for writer in writers:
+                calls.append(asyncio.create_task(self._compare(planner, writer)))
+                await asyncio.wait(calls[-1:], timeout=DIAL_STAGGER_S)
+                if self._transport.link(writer) is not None:
+                    await calls[-1]  # otherwise, two writers would each send the whole map
+                if is_complete():
+                    return True
+            for call in asyncio.as_completed(calls):
+                await call
+                if is_complete():
+                    return True
+        finally:
+            for task in calls:
+                task.cancel()
+        await self._compare(planner, None)
+        return is_complete()
 
     async def report_if_overdue(self) -> None:
         """Set `is_overdue` and log a warning, unless the copy loads in time."""

@@ -8,11 +8,13 @@ import time
 import pytest
 
 from plumtree_quic import HandlerBusy, HealthStatus, LinkError, Node, NodeClosed
+from plumtree_quic.node.maps.sync import LOAD_TIMEOUT_S
 from plumtree_quic.node.rpc import handlers
 from plumtree_quic.testing import cluster
 from tests.rigs import clients
 from tests.rigs.map_fleet import fleet_of
 from tests.rigs.private import virtual
+from tests.rigs.topology import allow_if
 from tests.rigs.waiting import WAIT_S
 
 
@@ -275,3 +277,37 @@ async def test_signal_during_the_wait_stops_run_without_starting_main(tmp_path):
             process.kill()
     assert (process.returncode, output) == (0, b"")
     assert b"never awaited" not in errors
+
+
+async def start_writers(fleet, count):
+    """Start writers that cannot reach "new", and a younger one that can."""
+    allow_if(fleet.net, lambda *names: "new" not in names or not {"hub", "last"}.isdisjoint(names))
+    for name in [*(f"w{number}" for number in range(count)), "last"]:
+        await (await fleet.start(name)).ready()
+    await fleet.maps["last"].put("color", b"red")
+
+
+@pytest.mark.parametrize("has_file", [False, True])
+@virtual
+async def test_unreachable_writers_do_not_add_up_their_timeouts(has_file, caplog):
+    async with fleet_of() as fleet, fleet.net.node("hub", policy=fleet.policy):
+        await start_writers(fleet, 6)
+        if has_file:
+            await (await fleet.start("new")).ready()
+            await fleet.nodes["new"].shutdown()
+        await fleet.maps["last"].put("color", b"blue")
+        await asyncio.sleep(1.0)
+        flags = await fleet.start("new")
+        await flags.ready(LOAD_TIMEOUT_S)
+        assert dict(flags) == {"color": b"blue"}
+        assert "shared_map.not_loaded" not in events(caplog)
+
+
+@virtual
+async def test_writer_does_not_start_an_empty_map_while_the_others_are_unreachable():
+    async with fleet_of() as fleet, fleet.net.node("hub", policy=fleet.policy):
+        await start_writers(fleet, 2)
+        await fleet.nodes["last"].shutdown()
+        await fleet.start("new")
+        await asyncio.sleep(3 * LOAD_TIMEOUT_S)
+        assert fleet.nodes["new"].readiness() == ("map 'flags' has not been loaded yet",)
