@@ -47,6 +47,11 @@ class DriverStatus:
         return self._driver.keys.node_id
 
     @property
+    def previous_epoch(self) -> int | None:
+        """See `Swim.previous_epoch`."""
+        return self._driver.core.swim.previous_epoch
+
+    @property
     def engine(self) -> EngineChoice:
         """The packet engine."""
         return self._driver.engine

@@ -64,6 +64,11 @@ def _counts_against_peer(refusal: dict[str, object]) -> bool:
     return refusal["signer"] == refusal["peer"] and refusal["reason"] not in _ROUTINE_REFUSALS
 
 
+def _start_time(epoch: int, now: float) -> float:
+    """Return the monotonic time at which the process with this epoch started."""
+    return now - max(0.0, time.time() - epoch / 1000)
+
+
 @attrs.define(eq=False, repr=False)
 class NodeStatus:
     """Collects the status of a running node from its components.
@@ -119,12 +124,14 @@ class NodeStatus:
     def on_event(self, effect: Effect) -> None:
         """Record a membership or flow control event from the protocol core."""
         now = time.monotonic()
+        if isinstance(effect, MemberFailed | MemberLeft):
+            self._note_own_restart(now)
         match effect:
             case MemberJoined(record):
                 self._newcomers.add(record.node_id, now)
                 self._catch_up.on_connected(now)
-                age_s = max(0.0, time.time() - record.epoch / 1000)
-                if predecessor := self._replacements.on_joined(record.node_id, now - age_s):
+                started_at = _start_time(record.epoch, now)
+                if predecessor := self._replacements.on_joined(record.node_id, started_at):
                     self._partitions.on_alive(predecessor)
             case MemberSuspected(node_id):
                 self._replacements.on_suspected(node_id, now)
@@ -139,6 +146,11 @@ class NodeStatus:
                 self._replacements.on_left(node_id, now)
             case FellBehind(origin):
                 self._lagging_behind.add(origin, now)
+
+    def _note_own_restart(self, now: float) -> None:
+        """A node that has restarted fills its own vacancy, which only its peers have seen."""
+        if (epoch := self._driver_status.previous_epoch) is not None:
+            self._replacements.on_restarted(self._driver_status.node_id, _start_time(epoch, now))
 
     def on_security_event(self, kind: str, fields: dict[str, object]) -> None:
         """Record the security events that indicate clock skew or a rejected publisher."""
@@ -162,8 +174,9 @@ class NodeStatus:
     def sample(self) -> None:
         """Sample the counters that `health` and `readiness` track. Call once a second."""
         now = time.monotonic()
-        self._update_catch_up(now)
-        self._window.sample(self._recent_counters(), now)
+        counters = self._driver_status.health_counters()
+        self._update_catch_up(counters, now)
+        self._window.sample(self._recent_counters(counters), now)
         self._replacements.on_heard(self._driver_status.heard_at())
         self._replacements.prune(self._state_of, now)
         self._isolation.update(self._driver_status.live_link_count(), now)
@@ -172,8 +185,7 @@ class NodeStatus:
             trees = self._driver_status.trees()
             self._rejected_signers.expire({origin: tree.received_at for origin, tree in trees}, now)
 
-    def _update_catch_up(self, now: float) -> None:
-        counters = self._driver_status.health_counters()
+    def _update_catch_up(self, counters: dict[str, int], now: float) -> None:
         if counters["links_up"] != self._links_up:
             self._links_up = counters["links_up"]
             self._catch_up.on_connected(now)
@@ -341,7 +353,8 @@ class NodeStatus:
         driver = self._driver_status.snapshot(now)
         partition = self._current_partition()
         clock_skew = self._delivery.clock_skew
-        deltas, window_s = self._window.growth(self._recent_counters(), now)
+        counters = self._recent_counters(self._driver_status.health_counters())
+        deltas, window_s = self._window.growth(counters, now)
         new_messages = deltas["messages"]
         cached_s = driver.cached * window_s / new_messages if new_messages else float("inf")
         if driver.cached_bytes_share < 1.0:
@@ -415,9 +428,9 @@ class NodeStatus:
         newcomers = {each for each in self._newcomers.nodes(now) if self._is_live(each)}
         return len(newcomers.difference(self._driver_status.heard_at())) if newcomers else 0
 
-    def _recent_counters(self) -> dict[str, int]:
+    def _recent_counters(self, driver_counters: dict[str, int]) -> dict[str, int]:
         """Return the counters that `health` checks for growth over the last minute."""
-        counters = self._driver_status.health_counters()
+        counters = dict(driver_counters)
         counters["messages"] += self._delivery.delivered
         counters["bundles"] = self._catch_up.bundles
         counters["repaired"] = self._catch_up.repaired

@@ -74,6 +74,11 @@ class Replacements:
                 self.replaced.add(filled)
         return filled
 
+    def on_restarted(self, node_id: NodeId, predecessor_started_at: float) -> None:
+        """Record that a member succeeds an earlier process of its own, and so is no newcomer."""
+        if member := self._live.get(node_id):
+            member.spare_since = min(member.spare_since, predecessor_started_at)
+
     def on_heard(self, heard_at: Mapping[NodeId, float]) -> None:
         """Record the last activity on each link."""
         for node_id, at in heard_at.items():

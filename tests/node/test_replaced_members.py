@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from plumtree_quic.admin import dashboard, reports
+from plumtree_quic.observe.replacements import DETECTION_S
 from plumtree_quic.testing import cluster
 from tests.rigs.private import virtual
 
@@ -123,3 +124,58 @@ async def test_crash_loop_leaves_one_member_unreplaced():
             await asyncio.sleep(0.5)
         await asyncio.sleep(DETECTED_S)
         assert (missing(net[0]), net[0].stats()["members_replaced"]) == (0, 2)
+
+
+async def stop(node):
+    await node.leave()
+    await node.shutdown()
+
+
+@pytest.mark.parametrize("is_graceful", [True, False])
+@virtual
+async def test_restarted_instance_does_not_replace_its_crashed_sibling(is_graceful):
+    async with cluster(1) as net:
+        restarting, crashing = await start(net, "api#1", "api#2")
+        await asyncio.sleep(30.0)
+        if is_graceful:
+            await stop(restarting)
+        else:
+            net.crash(restarting)
+        net.crash(crashing)
+        await asyncio.sleep(0.5)
+        (restarted,) = await start(net, "api#1")
+        await asyncio.sleep(DETECTED_S)
+        for node in (net[0], restarted):
+            dead = [each for each in reports.members(node)["members"] if each["state"] == "dead"]
+            assert [each["replaced"] for each in dead] == [False]
+
+
+@virtual
+async def test_rolling_restart_does_not_hide_a_crash():
+    async with cluster(1) as net:
+        first, second, crashing = await start(net, "api#1", "api#2", "api#3")
+        await asyncio.sleep(30.0)
+        await stop(first)
+        (first,) = await start(net, "api#1")
+        await asyncio.sleep(2 * DETECTION_S)  # a newcomer can date the crash only roughly
+        await stop(second)
+        net.crash(crashing)
+        await asyncio.sleep(0.5)
+        (second,) = await start(net, "api#2")
+        await asyncio.sleep(DETECTED_S)
+        assert [node.stats()["members_replaced"] for node in (net[0], first, second)] == [0] * 3
+
+
+@virtual
+async def test_replacement_still_counts_itself_after_its_own_restart():
+    async with cluster(1) as net:
+        (old,) = await start(net, "api#1")
+        await asyncio.sleep(30.0)
+        net.crash(old)
+        await asyncio.sleep(0.5)
+        (new,) = await start(net, "api#2")
+        await asyncio.sleep(0.5)
+        net.crash(new)
+        (new,) = await start(net, "api#2")
+        await asyncio.sleep(DETECTED_S)
+        assert [node.stats()["members_replaced"] for node in (net[0], new)] == [1, 1]

@@ -582,7 +582,8 @@ async def test_health_ignores_failures_older_than_a_minute(pki):
         # Simulate a sample taken two minutes ago, with no failures since.
         before = time.monotonic() - 120
         inside.status(a)._window = CounterWindow(WINDOW_S, before - 60)
-        inside.status(a)._window.sample(inside.status(a)._recent_counters(), before)
+        counters = inside.status(a)._recent_counters(inside.driver(a).status.health_counters())
+        inside.status(a)._window.sample(counters, before)
         assert a.health().status is HealthStatus.HEALTHY
 
 

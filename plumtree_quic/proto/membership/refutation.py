@@ -33,6 +33,7 @@ class LocalMember:
 
     Attributes:
         has_left: the node has announced that it is leaving, and makes no further announcements.
+        previous_epoch: the epoch of an earlier process with this node's ID, if a peer knew one.
     """
 
     def __init__(
@@ -54,6 +55,7 @@ class LocalMember:
         self._refute_at = inf
         self._renew_at = inf
         self.has_left = False
+        self.previous_epoch: int | None = None
 
     def start(self, now: float) -> None:
         """Sign the initial ALIVE update, which is sent on every new link."""
@@ -82,13 +84,15 @@ class LocalMember:
         return [self._renew_at, self._refute_at]
 
     def on_record(self, record: Record | None, now: float) -> list[Effect]:
-        """Check a peer's copy of this node's record for a later epoch or incarnation."""
+        """Check a peer's copy of this node's record for another epoch or a later incarnation."""
         local = self._table.local_member
         if record is None or member_key(record.node_id) != local.key:
             return []
         if record.epoch > local.epoch:
             return [Superseded(record.epoch, next(iter(record.addresses), ""))]
-        if record.epoch == local.epoch and record.incarnation > local.incarnation:
+        if record.epoch < local.epoch:
+            self.previous_epoch = self.previous_epoch or record.epoch
+        elif record.incarnation > local.incarnation:
             self.refute(record.incarnation, now, verified=True)
         return []
 
