@@ -6,11 +6,11 @@ from typing import Any
 
 from plumtree_quic.api.message import Gap, Message
 from plumtree_quic.api.subscribe import WhenFull
-from plumtree_quic.ids import NodeId
+from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.node.pubsub.chunks import DroppedMessage
-from plumtree_quic.node.pubsub.fifo import ExpectsEarlier, MissingRange
+from plumtree_quic.node.pubsub.fifo import ExpectsEarlier, IsAwaited, MissingRange, SeenThrough
 from plumtree_quic.node.pubsub.subscription import OrderedSubscription
 from plumtree_quic.proto.groups.backlog import Parcel
 from plumtree_quic.proto.groups.members import InTransit
@@ -24,7 +24,8 @@ class Feed(OrderedSubscription):
 
     It is always an ordered subscription, because those see the bundles of all topics.
     `is_needed` tells whether the group could be missing a range of messages. If not, because other
-    replicas forward them, the range is neither a gap nor late.
+    replicas forward them, the range is neither a gap nor late. `received_through` and `on_held` are
+    `Replica.received_through` and `Replica.reserve_keys`.
 
     Attributes:
         held_back: the parcels that wait for earlier ones.
@@ -46,6 +47,8 @@ class Feed(OrderedSubscription):
         make_parcel: MakeParcel,
         receive: Callable[[Parcel], None],
         is_needed: Callable[[Process, int, int], bool],
+        received_through: Callable[[Process, int], int],
+        on_held: Callable[[Parcel, float, float], None],
         is_fifo: bool,
     ) -> None:
         super().__init__(
@@ -63,6 +66,8 @@ class Feed(OrderedSubscription):
         self._make_parcel = make_parcel
         self._receive = receive
         self._is_needed = is_needed
+        self._received_through = received_through
+        self._on_held = on_held
         self._is_fifo = is_fifo
         # The chunks of incomplete messages, by stream and first sequence number.
         self._chunks: dict[tuple[Process, int], dict[int, StoredBundle]] = {}
@@ -83,6 +88,17 @@ class Feed(OrderedSubscription):
         """Pass on some held-back parcels now. The gap before them can still be filled."""
         wanted = filter(is_wanted, self.held_back)
         self.put_all(sorted(wanted, key=attrgetter("stream", "first")))
+
+    def release_ready(
+        self, seen_through: SeenThrough, is_awaited: IsAwaited, now: float, *, has_baseline: bool
+    ) -> None:
+        """Do not wait for the node to catch up on messages that the replica has already."""
+
+        def known_through(origin: MemberKey, epoch: int, seq: int) -> int:
+            received = self._received_through((origin, epoch), seq)
+            return max(received, seen_through(origin, epoch, seq))
+
+        super().release_ready(known_through, is_awaited, now, has_baseline=has_baseline)
 
     @staticmethod
     def _item_size(item: object) -> int:
@@ -128,6 +144,8 @@ class Feed(OrderedSubscription):
                 if not self._is_needed(stream, bundle.first, max(last, bundle.last)):
                     self._hold_back.late = late_count
                     self.put_all(parcels)
+            elif parcel is not None and parcel in self.held_back:
+                self._on_held(parcel, self._hold_back.first_seen_at(*parcel.stream), now)
         else:
             self.put_all(parcels)
 

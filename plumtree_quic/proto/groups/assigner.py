@@ -5,18 +5,20 @@ after the first slice, however large the backlog is.
 """
 
 from collections import deque
-from collections.abc import Iterable, Iterator
-from itertools import chain, islice
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
 from math import inf
 
 import attrs
 
 from plumtree_quic.ids import NodeId
+from plumtree_quic.messages.groups import Process
 from plumtree_quic.proto.groups.backlog import Backlog, Entry
 from plumtree_quic.proto.groups.barriers import Barriers
 from plumtree_quic.proto.groups.members import Members
 from plumtree_quic.proto.groups.ownership import owner_of
 from plumtree_quic.proto.groups.peer import Peer
+from plumtree_quic.proto.groups.reservations import Reservations
 from plumtree_quic.proto.groups.schedule import Schedule
 
 # About 10 ms of hashing with ten replicas.
@@ -35,6 +37,7 @@ class Assigner:
     _schedule: Schedule
     _is_keyed: bool
     barriers: Barriers = attrs.field(factory=Barriers)
+    reservations: Reservations = attrs.field(factory=Reservations)
     arrived_by: float = inf
     _view: int = 1
     _peers: dict[NodeId, Peer] = attrs.field(factory=dict)
@@ -68,6 +71,7 @@ class Assigner:
         self._last_remote_by_key.clear()
         self._schedule.clear()
         self.barriers.clear_parked()
+        self.reservations.clear_parked()
 
     def add(self, entries: Iterable[Entry]) -> None:
         """Append messages that have just arrived."""
@@ -78,11 +82,11 @@ class Assigner:
 
     def update_barriers(self, now: float, *, has_room: bool) -> None:
         """Schedule the messages that no longer wait for a keeper."""
-        if released := self.barriers.update(now, has_room=has_room):
-            if self._snapshot is None:
-                self._arrivals.extendleft(reversed(released))
-            else:
-                self._snapshot = chain(released, self._snapshot)
+        self._assign(self.barriers.update(now, has_room=has_room))
+
+    def update_reservations(self, is_waiting: Callable[[Process, int], bool], now: float) -> None:
+        """Schedule the messages whose keys are no longer reserved."""
+        self._assign(self.reservations.update(is_waiting, now), may_park=False)
 
     def advance(self, backlog: Backlog) -> None:
         """Assign the next slice."""
@@ -96,20 +100,29 @@ class Assigner:
             entries.append(self._arrivals.popleft())
         self._assign(entries)
 
-    def _assign(self, entries: Iterable[Entry]) -> None:
+    def _assign(self, entries: Iterable[Entry], *, may_park: bool = True) -> None:
         local_id = self._members.local()[0]
         for entry in entries:
             if entry.is_done or entry.arrived_at > self.arrived_by:
                 continue
             owner = self.owner_of(entry)
             if owner == local_id:
-                if self.barriers.active and self.barriers.park(entry):
+                is_any_waiting = self.barriers.active or self.reservations.active
+                if is_any_waiting and may_park and self._park(entry):
                     continue
                 self._schedule.add(entry)
                 if self._last_remote_by_key:
                     self._find_predecessor(entry)
             elif self._is_keyed and owner in self._peers and self._peers[owner].declined:
                 self._last_remote_by_key[entry.key] = entry
+
+    def _park(self, entry: Entry) -> bool:
+        """Keep a message outside the schedule if it is behind a barrier, or its key is reserved."""
+        if not self.barriers.park(entry):
+            return self.reservations.park(entry)
+        if (until := self.barriers.fresh_until.get(entry.stream[0])) is not None:
+            self.reservations.add(entry, until)
+        return True
 
     def _find_predecessor(self, entry: Entry) -> None:
         """Make a declined message wait for the earlier ones of its key, which the decliner runs."""

@@ -1,8 +1,9 @@
 """Holds back a publisher's messages while a keeper has earlier ones to send.
 
-A barrier applies to one publisher, and its messages wait outside the schedule. A keeper can
-therefore delay only the messages that it keeps. A replica also sets barriers for itself, at the
-messages that FIFO order holds back, and for a joining replica (see horizon.py).
+A barrier applies to one publisher, and its messages wait outside the schedule. Other publishers'
+messages wait only while the barrier is fresh (see reservations.py, and rule 8 in replica.py). A
+replica also sets barriers for itself, at the messages that FIFO order holds back, and for a joining
+replica (see horizon.py).
 """
 
 import heapq
@@ -20,6 +21,8 @@ BARRIER_TIMEOUT_S = 6.0
 # How long, in total, a replica waits for declined messages that are behind a barrier. A keeper sets
 # one for a moment whenever it turns to a replica, but must not hold up other publishers for long.
 MAX_DECLINED_WAIT_S = 2.0
+# How long a barrier is fresh after it was set or moved. A working keeper needs a few round trips.
+FRESH_S = 2.0
 
 
 @attrs.define(eq=False, repr=False)
@@ -29,6 +32,8 @@ class Barriers:
     _by_source: dict[NodeId | Process, tuple[float, Positions]] = attrs.field(factory=dict)
     # For each publisher, the (epoch, sequence number) of the first message that must wait.
     active: dict[MemberKey, tuple[int, int]] = attrs.field(factory=dict)
+    # The publishers whose barriers are fresh, and until when.
+    fresh_until: dict[MemberKey, float] = attrs.field(factory=dict)
     _parked: defaultdict[MemberKey, list[tuple[int, int, Entry]]] = attrs.field(
         factory=lambda: defaultdict(list)
     )
@@ -88,7 +93,16 @@ class Barriers:
         cutoff = now - BARRIER_TIMEOUT_S
         self._by_source = {key: each for key, each in self._by_source.items() if each[0] > cutoff}
         rows = tuple(row for _, each in self._by_source.values() for row in each)
+        previous = self.active
         self.active = _earliest(rows) if has_room else {}
+        self.fresh_until = {
+            origin: until
+            for origin, until in self.fresh_until.items()
+            if until > now and origin in self.active
+        }
+        for origin, position in self.active.items():
+            if position != previous.get(origin):
+                self.fresh_until[origin] = now + FRESH_S
         released = []
         for origin, parked in list(self._parked.items()):
             while parked and not self.holds((origin, parked[0][0]), parked[0][1]):

@@ -1,0 +1,107 @@
+"""Keeps other publishers' messages from overtaking one that is held up for a routine reason.
+
+FIFO order holds back the first messages of a process while it looks for earlier ones, and a keeper
+sets a barrier whenever it turns to a replica. Meanwhile, each of these messages reserves its key:
+later messages with that key wait outside the schedule, and then enter it in publishing order.
+A reservation expires, because the same wait lasts much longer if a message is lost.
+"""
+
+import heapq
+from collections.abc import Callable, Iterable, Iterator
+from itertools import groupby
+from operator import attrgetter
+
+import attrs
+
+from plumtree_quic.ids import MemberKey
+from plumtree_quic.messages.groups import Positions, Process
+from plumtree_quic.proto.groups.backlog import Entry
+
+# The longest that FIFO order looks for a publisher's earlier processes (RECONNECT_WINDOW_S).
+MAX_RESERVATION_S = 5.0
+
+
+@attrs.define(eq=False)
+class _Reservation:
+    """One publisher's waiting messages: the last of them, and the earliest `sent_at` by key."""
+
+    expires_at: float
+    last: tuple[Process, int]
+    keys: dict[bytes, int] = attrs.field(factory=dict)
+
+
+@attrs.define(eq=False, repr=False)
+class Reservations:
+    """Call `update` periodically, and whenever a waiting message may have been released."""
+
+    active: dict[MemberKey, _Reservation] = attrs.field(factory=dict)
+    # When each message was parked, as of the preceding `update`.
+    _parked: dict[Entry, float] = attrs.field(factory=dict)
+    _parked_keys: set[bytes] = attrs.field(factory=set)
+    _updated_at: float = 0.0
+
+    @property
+    def parked_count(self) -> int:
+        """The number of messages that wait for a reserved key."""
+        return len(self._parked)
+
+    @property
+    def positions(self) -> Positions:
+        """The last message of each reservation."""
+        return tuple(each.last for each in self.active.values())
+
+    def add(self, entry: Entry, expires_at: float) -> None:
+        """Reserve a message's key. This never extends its publisher's current reservation."""
+        position = (entry.stream, entry.seq)
+        reservation = self.active.setdefault(entry.stream[0], _Reservation(expires_at, position))
+        reservation.last = max(reservation.last, position)
+        keys = reservation.keys
+        keys[entry.key] = min(entry.sent_at, keys.get(entry.key, entry.sent_at))
+
+    def park(self, entry: Entry) -> bool:
+        """Keep a message until `update` returns it, if it must wait."""
+        return self._park(entry, self._updated_at)
+
+    def _park(self, entry: Entry, since: float) -> bool:
+        must_wait = entry.key in self._parked_keys or any(
+            entry.key in each.keys and each.keys[entry.key] <= entry.sent_at
+            for each in self.active.values()
+        )
+        if must_wait:
+            self._parked[entry] = since
+            self._parked_keys.add(entry.key)
+        return must_wait
+
+    def clear_parked(self) -> None:
+        """Forget the waiting messages, because all messages are assigned again."""
+        self._parked = {}
+        self._parked_keys.clear()
+
+    def update(self, is_waiting: Callable[[Process, int], bool], now: float) -> list[Entry]:
+        """End reservations, and return the messages that may start, in order."""
+        self._updated_at = now
+        ended = [
+            origin
+            for origin, each in self.active.items()
+            if now >= each.expires_at or not is_waiting(*each.last)
+        ]
+        if not ended:
+            return []
+        for origin in ended:
+            del self.active[origin]
+        parked = self._parked
+        self.clear_parked()
+        released = []
+        for entry in _in_publishing_order(parked):
+            # Publishers that take turns must not keep a message waiting.
+            is_overdue = now > parked[entry] + MAX_RESERVATION_S
+            if is_overdue or not self._park(entry, parked[entry]):
+                released.append(entry)
+        return released
+
+
+def _in_publishing_order(entries: Iterable[Entry]) -> Iterator[Entry]:
+    """Like `Backlog.in_publishing_order`, for some of its messages."""
+    by_position = sorted(entries, key=attrgetter("stream", "seq"))
+    by_origin = [list(each) for _, each in groupby(by_position, lambda entry: entry.stream[0])]
+    return heapq.merge(*by_origin, key=attrgetter("sent_at"))

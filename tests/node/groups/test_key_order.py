@@ -1,0 +1,123 @@
+"""Routine operations keep a key's messages in order across publishers."""
+
+import asyncio
+import itertools
+
+import pytest
+
+from plumtree_quic import PlumtreeConfig
+from plumtree_quic.messages.broadcast import Repair
+from plumtree_quic.testing import cluster
+from tests.rigs.durable import KEYS, Shop
+from tests.rigs.private import filter_frames, virtual
+from tests.rigs.workers import Worker
+
+CONFIG = PlumtreeConfig()
+# With ten keys, this puts the messages of each key 0.6 s apart.
+INTERVAL_S = 0.06
+
+
+async def take_turns(shop, publishers, rounds):
+    """Publish one message for each key, from each publisher in turn."""
+    for node in itertools.islice(itertools.cycle(publishers), rounds):
+        await shop.publish(KEYS, interval_s=INTERVAL_S, node=node)
+
+
+async def start_replica(shop, name):
+    worker = Worker(shop.node(name), shop.topic, work=shop._work, **shop.options)
+    shop.replicas.append(worker)
+    await worker.node.start()
+    return worker
+
+
+async def restart_publisher(shop):
+    """Without a store, its next process is held back until the stream has been quiet."""
+    await shop.publish(1, interval_s=0.0, topic="news")
+    shop.sent -= 1
+    await shop.web.leave()
+    await shop.web.shutdown()
+    return await shop.open(store=None)
+
+
+async def assert_ordered(shop):
+    await asyncio.sleep(15)
+    assert (shop.missing, shop.repeats, +shop.losses) == ([], 0, {})
+    assert shop.is_ordered
+
+
+@virtual
+async def test_restarted_publisher_is_not_overtaken():
+    async with cluster(1, config=CONFIG) as net:
+        shop = Shop(net, durable=False)
+        await shop.open(store=None)
+        await shop.add(2)
+        await take_turns(shop, [await restart_publisher(shop), net[0]], 4)
+        await assert_ordered(shop)
+
+
+@virtual
+async def test_replica_and_publisher_that_restart_together_keep_the_order():
+    async with cluster(1, config=CONFIG) as net:
+        shop = Shop(net, durable=False, call_s=0.0)
+        await shop.open(store=None)
+        await shop.add(1)
+        worker = await start_replica(shop, "billing#fixed")
+        await worker.node.ready()
+        await shop.stop(worker)
+        await restart_publisher(shop)
+        await shop.publish(KEYS, interval_s=0.001)
+        await start_replica(shop, "billing#fixed")
+        await asyncio.sleep(0.5)
+        await shop.publish(KEYS, interval_s=0.0, node=net[0])
+        await assert_ordered(shop)
+
+
+@virtual
+async def test_restarted_replica_keeps_the_order_of_a_publisher_that_is_new_to_it():
+    async with cluster(1, config=CONFIG) as net:
+        shop = Shop(net, durable=False)
+        await shop.add(1)
+        worker = await start_replica(shop, "billing#fixed")
+        await take_turns(shop, [net[0]], 4)
+        await shop.stop(worker)
+        web = await shop.open()
+        await take_turns(shop, [web], 4)
+        await start_replica(shop, "billing#fixed")
+        await take_turns(shop, [web, net[0]], 4)
+        await assert_ordered(shop)
+
+
+@virtual
+async def test_restarted_replica_keeps_the_order_during_a_long_catch_up():
+    async with cluster(1, config=CONFIG) as net:
+        shop = Shop(net, durable=False)
+        web = await shop.open()
+        await shop.add(1)
+        worker = await start_replica(shop, "billing#fixed")
+        await take_turns(shop, [web, net[0]], 4)
+        await asyncio.sleep(3)  # its next process will miss only web's messages
+        await shop.stop(worker)
+        await take_turns(shop, [web], 2)
+        worker = await start_replica(shop, "billing#fixed")
+        restore = filter_frames(worker.node, lambda _, frame: type(frame) is not Repair)
+        await take_turns(shop, [web, net[0]], 20)
+        restore()
+        await assert_ordered(shop)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+@virtual
+async def test_replacements_merge_the_backlogs_of_a_fast_and_a_slow_keeper(count):
+    async with cluster(1, config=CONFIG) as net:
+        shop = Shop(net)
+        far = await shop.open("far")
+        near = await shop.open("near")
+        await shop.add(1)
+        await take_turns(shop, [far, near], 2)
+        await shop.stop()
+        for _ in range(4):
+            await shop.publish(KEYS, interval_s=INTERVAL_S, node=far, padding=30_000)
+            await take_turns(shop, [near], 1)
+        net.delay(0.05, far)
+        await shop.add(count)
+        await assert_ordered(shop)

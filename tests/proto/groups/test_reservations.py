@@ -1,0 +1,125 @@
+"""How long a waiting message holds up the later ones with its key, and which ones."""
+
+import pytest
+
+from plumtree_quic.ids import NodeId, member_key
+from plumtree_quic.proto.groups import assigner
+from plumtree_quic.proto.groups.barriers import FRESH_S
+from plumtree_quic.proto.groups.replica import MAX_RECOVERY_S, RECOVERY_S, Replica
+from plumtree_quic.proto.groups.reservations import MAX_RESERVATION_S
+from tests.proto.groups.test_replica import STREAM, A, Members, parcel, work_off
+
+API = NodeId("spiffe://shop/api")
+OTHER = (member_key(NodeId("spiffe://shop/cron")), 1)
+
+
+class OneMember(Members):
+    def advertisers(self):
+        return [(member_key(A), 1)]
+
+
+def replica_at(now, **options):
+    """Return the only replica of a group, which has joined at time 1."""
+    replica = Replica(OneMember(A), 1, 10_000, 1 << 20, 100.0, is_keyed=True, **options)
+    replica.start(0.0)
+    for second in range(1, now + 1):
+        run(replica, second)
+    return replica
+
+
+def run(replica, now):
+    """Return the numbers of the messages that start."""
+    replica.advance(now)
+    while replica.deadline <= now:
+        replica.advance(now)
+    return work_off(replica, now)
+
+
+def job(seq, stream=STREAM, key=b"key"):
+    """Messages are published in the order of their numbers."""
+    return parcel(seq, seq, stream=stream, key=key, sent_at=seq)
+
+
+def test_held_back_message_holds_up_only_the_later_ones_with_its_key():
+    replica = replica_at(1)
+    replica.reserve_keys(job(2), 1.0, 1.0)
+    for each in (job(1, OTHER), job(3, OTHER), job(4, OTHER, key=b"other")):
+        replica.receive(each, 1.0)
+    assert sorted(run(replica, 1.0)) == [1, 4]
+    assert replica.waiting_count == 1
+    replica.receive(job(2), 1.5)
+    assert work_off(replica, 1.5) == [2, 3]
+
+
+def test_reservation_survives_a_change_of_the_replicas():
+    replica = replica_at(1)
+    replica.reserve_keys(job(1), 1.0, 1.0)
+    replica.receive(job(2, OTHER), 1.0)
+    replica.new_view()
+    assert run(replica, 1.0) == []
+    replica.receive(job(1), 1.5)
+    assert run(replica, 1.5) == [1, 2]
+
+
+def test_lost_message_holds_up_other_publishers_only_at_the_start_of_its_stream():
+    replica = replica_at(1)
+    started = []
+    for second in range(1, 11):
+        replica.reserve_keys(job(2 * second), 1.0, second)
+        replica.receive(job(2 * second + 1, OTHER), second)
+        started.append(len(run(replica, second)))
+    assert started == [0, 0, 0, 0, 0, 6, 1, 1, 1, 1]
+
+
+def test_publishers_that_take_turns_cannot_keep_a_message_waiting():
+    replica = replica_at(1)
+    started = []
+    for second in range(1, 4 + int(MAX_RESERVATION_S)):
+        replica.reserve_keys(job(1, (bytes([second]) * 16, 1)), second, second)
+        if second == 1:
+            replica.receive(job(2, OTHER), second)
+        started += run(replica, second)
+    assert started == [2]
+
+
+@pytest.mark.parametrize(("is_durable", "started"), [(False, [2]), (True, [])])
+def test_last_replica_gives_up_the_order_rather_than_lose_messages(is_durable, started):
+    replica = replica_at(4, is_durable=is_durable)
+    replica.reserve_keys(job(1), 4.0, 4.0)
+    replica.receive(job(2, OTHER), 4.0)
+    replica.leave(4.0)
+    assert run(replica, 4.0) == started
+
+
+@pytest.mark.parametrize("is_lifted", [True, False])
+def test_backlog_is_not_overtaken_while_a_keeper_turns_to_the_replica(is_lifted):
+    replica = replica_at(1)
+    replica.set_barriers(API, ((STREAM, 1),), 1.0)
+    for each in (job(1), job(2, OTHER), job(3), job(4, OTHER)):
+        replica.receive(each, 1.0)
+    assert run(replica, 1.0) == []
+    if is_lifted:
+        replica.set_barriers(API, (), 1.2)
+    assert run(replica, 1.0 + FRESH_S) == ([1, 2, 3, 4] if is_lifted else [2, 4])
+
+
+def test_barrier_that_moves_twice_in_a_row_keeps_the_order(monkeypatch):
+    monkeypatch.setattr(assigner, "SLICE_MESSAGES", 2)
+    replica = replica_at(1)
+    replica.set_barriers(API, ((STREAM, 1),), 1.0)
+    replica.receive(parcel(1, 8, key=b"key"), 1.0)
+    run(replica, 1.0 + FRESH_S)
+    replica.set_barriers(API, ((STREAM, 5),), 3.0)
+    replica.set_barriers(API, (), 3.0)
+    assert run(replica, 3.0) == list(range(1, 9))
+
+
+@pytest.mark.parametrize(("is_moving", "wait_s"), [(True, MAX_RECOVERY_S), (False, RECOVERY_S)])
+def test_first_replica_waits_longer_only_for_a_keeper_that_makes_progress(is_moving, wait_s):
+    replica = replica_at(1, is_durable=True)
+    replica.receive(job(1, OTHER), 1.0)
+    for second in range(1, 20):
+        replica.set_barriers(API, ((STREAM, second if is_moving else 1),), second)
+        if run(replica, second):
+            break
+    assert second == 1 + wait_s
