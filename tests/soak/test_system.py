@@ -167,23 +167,31 @@ def parcel_without_keys(**fields):
     return Parcel(**fields | {"keys": ()})
 
 
-# For each scenario: a replacement that disables a mechanism, and the invariant that then breaks.
+# The report of a loss that no fault explains is a violation too.
+REPORTED_LOSS = {"no loss", "reports are true"}
+# For each scenario: a replacement that disables a mechanism, and the invariants that then break.
 MECHANISMS = {
-    "publisher_restarts_while_down": ((HoldBackQueue, "_may_start", lambda *_: True), "no loss"),
-    "old_private_backlog": ((parcels, "Parcel", parcel_without_keys), "no loss"),
-    "new_reader": ((Peer, "has_declined", lambda *_: False), "no loss"),
-    "large_in_transit": ((replica.Replica, "_horizon", lambda _: ()), "FIFO order"),
-    "publish_while_draining": ((group, "FINAL_ERRORS", BaseException), "no loss"),
-    "shared_keys": ((Backlog, "in_publishing_order", by_stream), "key order"),
+    "publisher_restarts_while_down": (
+        (HoldBackQueue, "_may_start", lambda *_: True),
+        REPORTED_LOSS,
+    ),
+    "old_private_backlog": (
+        (parcels, "Parcel", parcel_without_keys),
+        {*REPORTED_LOSS, "waits are bounded", "health returns"},
+    ),
+    "new_reader": ((Peer, "has_declined", lambda *_: False), {"no loss"}),
+    "large_in_transit": ((replica.Replica, "_horizon", lambda _: ()), {"FIFO order"}),
+    "publish_while_draining": ((group, "FINAL_ERRORS", BaseException), REPORTED_LOSS),
+    "shared_keys": ((Backlog, "in_publishing_order", by_stream), {"key order"}),
 }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", MECHANISMS)
 def test_scenario_fails_without_its_mechanism(monkeypatch, impatient, name):
-    replacement, invariant = MECHANISMS[name]
+    replacement, invariants = MECHANISMS[name]
     monkeypatch.setattr(*replacement)
-    assert invariant in run_scenario(name).invariants
+    assert run_scenario(name).invariants == invariants
 
 
 def test_leaked_key_is_noticed(monkeypatch):
@@ -245,7 +253,7 @@ def test_dead_letter_for_a_wider_audience_is_noticed(monkeypatch):
 
 def test_hub_that_relays_no_key_is_noticed(monkeypatch, impatient):
     monkeypatch.setattr(KeyRelay, "on_request", lambda *_: None)
-    assert "no loss" in run_scenario("through_hub").invariants
+    assert run_scenario("through_hub").invariants == {"no loss", "health returns"}
 
 
 def test_own_policies_differ_on_every_node(tmp_path):
