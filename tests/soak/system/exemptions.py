@@ -129,10 +129,12 @@ def publisher_ended_with_it(history, receivers, sent):
 def expired_before_reconnection(history, receivers, sent):
     """Its holders evicted it, or the receiver stopped waiting for its key, during an outage."""
     plan = history.plan
-    # A node waits for a key or a chunk for message_cache_ttl, however long peers retain it.
-    is_awaited = sent.id in history.audiences or sent.size >= LARGE_BYTES[0]
-    retention_s = plan.cache_ttl_s if is_awaited else plan.retention_s(sent.publisher.name)
     due_at, outages = events.due_at(history, sent, receivers)
+    # A node that has part of a message waits message_cache_ttl for its key or its other chunks,
+    # however long peers retain them.
+    has_parts = sent.id in history.audiences or sent.size >= LARGE_BYTES[0]
+    is_awaited = has_parts and any(sent.began_at <= each.began_at for each in outages)
+    retention_s = plan.cache_ttl_s if is_awaited else plan.retention_s(sent.publisher.name)
     if outages and due_at > sent.began_at + retention_s:
         outage = max(outages, key=lambda each: each.is_fault)
         if not outage.is_fault:
@@ -142,9 +144,14 @@ def expired_before_reconnection(history, receivers, sent):
 
 @excuses("not received")
 def rejoined_as_new_node(history, receivers, sent):
-    """Peers forget an outage after message_cache_ttl. A node without a store then starts afresh."""
+    """Peers forget an outage after message_cache_ttl. A node without a store then starts afresh.
+
+    It cannot tell that from its first start, so its only report is the `on_gap` of every join.
+    """
     if receivers[0].role == "worker" or history.plan.has_store(receivers[0].name):
         return
+    is_fifo_iterator = "fifo" in history.plan and receivers[0].name == "reader-1"
+    reasons = UNNOTICED if is_fifo_iterator else EXPIRED  # it has no `on_gap`
     for downtime in events.downtimes_of(history, receivers):
         began_at = downtime.began_at
         for partition in events.partitions_of(history, receivers):
@@ -152,7 +159,7 @@ def rejoined_as_new_node(history, receivers, sent):
                 began_at = partition.began_at
         is_forgotten = downtime.ended_at - began_at > history.plan.cache_ttl_s
         if is_forgotten and began_at < sent.accepted_at and sent.began_at < downtime.ended_at:
-            yield Event("long downtime", downtime.names, began_at, downtime.ended_at), EXPIRED
+            yield Event("long downtime", downtime.names, began_at, downtime.ended_at), reasons
 
 
 def _is_revealed(history, receivers, sent):
