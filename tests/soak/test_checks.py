@@ -329,9 +329,13 @@ def test_request_may_fail_only_across_sites(caller, violated):
     assert story.violated == violated
 
 
-@pytest.mark.parametrize(("at", "violated"), [(3.0, []), (6.0, ["key order"])])
-def test_fifo_excuses_key_order_only_just_after_a_start(at, violated):
-    story = Story("groups keys fifo", "worker#1")
+@pytest.mark.parametrize(
+    ("at", "is_graceful", "violated"),
+    [(3.0, False, []), (6.0, False, ["key order"]), (3.0, True, ["key order"])],
+)
+def test_fifo_excuses_key_order_only_just_after_a_start_near_a_fault(at, is_graceful, violated):
+    story = Story("groups keys fifo", "worker#1", "bystander-1")
+    story.end("bystander-1", 1.0, is_graceful=is_graceful)
     story.call("worker#1", story.publish(at), 12.0)
     story.call("worker#1", story.publish(at + 1.0, "api-2"), 10.0)
     assert story.violated == violated
@@ -636,13 +640,13 @@ def test_replacements_work_once_the_old_replicas_are_declared_failed(ready_at, v
     assert story.violated == violated
 
 
-@pytest.mark.parametrize(("publisher", "violated"), [("api-1", ["key order"]), ("api-2", [])])
-def test_blackout_keeps_the_order_per_publisher_unless_a_keeper_is_late(publisher, violated):
+@pytest.mark.parametrize("publisher", ["api-1", "api-2"])
+def test_blackout_keeps_the_order_unless_a_keeper_is_late(publisher):
     story = durable("keys stores")
     story.call("worker#2", story.publish(11.0), 25.0)
     story.call("worker#2", story.publish(12.0, publisher), 21.0)
     story.black_out(10.0, 20.0)
-    assert story.violated == violated
+    assert story.violated == ["key order"]
     story.end("api-1", 13.0, is_graceful=True, back_at=24.0)
     assert story.violated == []
 

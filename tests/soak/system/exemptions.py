@@ -536,13 +536,18 @@ def _predecessors(history, sent):
 
 @excuses("overtaken")
 def fifo_looked_for_earlier_process(history, done, overtaker):
-    """For up to 5 s after a start, FIFO holds back the first messages of a publisher's process."""
+    """After a start, FIFO holds back a publisher for up to 5 s if a neighbor is unresponsive."""
     if "fifo" not in history.plan or _is_ordered_by_publisher(history, done, overtaker):
         return
+    faults = events.partitions_of(history, history.processes)
+    for crash in events.crashes_of(history.processes):
+        faults.append(attrs.evolve(crash, ended_at=crash.ended_at + RECOVERY_S))
     for process in (done.sent.publisher, *history.processes_of(GROUP)):
         last = process.ready_at + FIFO_WAIT_S + history.delay_s
         if process.started_at < overtaker.sent.began_at < min(last, process.ended_at):
-            yield attrs.evolve(events.start_of(process), ended_at=last)
+            for fault in faults:
+                if fault.overlaps(process.started_at, overtaker.started_at):
+                    yield attrs.evolve(fault, ended_at=last)
 
 
 @excuses("overtaken")
@@ -558,7 +563,6 @@ def taken_over_from_crashed_replica(history, done, overtaker):
 def keeper_was_late(history, done, overtaker):
     """New replicas began work before a keeper had offered a job that was unfinished."""
     sent = done.sent
-    is_same_publisher = sent.publisher.name == overtaker.sent.publisher.name
     for blackout in keepers.blackouts_after(history, sent):
         if done.started_at < blackout.began_at:
             continue
@@ -568,7 +572,7 @@ def keeper_was_late(history, done, overtaker):
             began_work_at = min(began_work_at, overtaker.started_at)
         # A keeper offers a large message only once it has published all of it.
         is_unsent = sent.size >= LARGE_BYTES[0] and blackout.ended_at < sent.accepted_at
-        if not is_same_publisher or is_unsent or keepers.is_late(history, sent, began_work_at):
+        if is_unsent or keepers.is_late(history, sent, began_work_at):
             yield blackout
 
 
