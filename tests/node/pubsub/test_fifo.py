@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.node.pubsub.fifo import HoldBackQueue, MissingRange
+from plumtree_quic.node.pubsub.fifo import MAX_ENDED_EPOCHS, HoldBackQueue, MissingRange
 
 A, B = MemberKey(b"a" * 16), MemberKey(b"b" * 16)
 HOLD_S, QUIET_S = 10.0, 0.5
@@ -175,6 +175,33 @@ def test_late_messages_of_an_older_epoch_are_reported_as_a_gap():
     rig.advance(QUIET_S)
     assert rig.put(2, 3) == [MissingRange(A, 1, 2, 3)]
     assert rig.queue.late == 2
+
+
+@pytest.mark.parametrize("last", [2, 8], ids=["small", "large and unfinished"])
+def test_gap_at_the_end_of_an_epoch_is_not_reported_again(last):
+    rig = Rig()
+    rig.put(1)
+    rig.put(1, epoch=2, previous=(1, 2))
+    assert seqs(rig.advance(HOLD_S)) == [MissingRange(A, 1, 2, 2), 1]
+    assert rig.put(2, last) == []
+
+
+def test_gaps_are_remembered_for_a_limited_number_of_ended_epochs():
+    rig = Rig()
+    for epoch in range(1, MAX_ENDED_EPOCHS + 3):
+        rig.put(1, epoch=epoch, previous=(epoch - 1, 3) if epoch > 1 else None)
+        rig.put(3, epoch=epoch)
+        assert MissingRange(A, epoch, 2, 2) in rig.advance(HOLD_S)
+    assert rig.put(2, epoch=2) == []
+    assert rig.put(2, epoch=1) == [MissingRange(A, 1, 2, 2)]
+
+
+@pytest.mark.parametrize("epoch", [1, 2], ids=["ended epoch", "current epoch"])
+def test_late_range_without_messages_for_the_subscription_is_no_loss(epoch):
+    rig = Rig()
+    rig.queue.start_at(A, 2, 5, rig.now)
+    assert (rig.queue.put(A, epoch, 3, 3, [], rig.now), rig.queue.late) == ([], 0)
+    assert (rig.put(4, epoch=epoch), rig.queue.late) == ([MissingRange(A, epoch, 4, 4)], 1)
 
 
 def test_item_limit_skips_the_first_gap_of_the_largest_origin():
