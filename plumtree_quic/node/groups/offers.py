@@ -7,13 +7,15 @@ from math import inf
 
 import attrs
 
+from plumtree_quic import wire
 from plumtree_quic.config.patterns import PatternTree
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keepers import INQUIRIES_SINCE_MINOR, KEEPERS_SINCE_MINOR, Offer, Shape
 from plumtree_quic.node.groups.parcels import Parcels
-from plumtree_quic.proto.groups.answers import Answers, restrict
+from plumtree_quic.proto.groups.answers import FULL_SHARE, Answers, restrict
+from plumtree_quic.proto.groups.page_size import PAGE_BYTES
 from plumtree_quic.proto.groups.replica import Replica
 from plumtree_quic.rates import TokenBucket
 from plumtree_quic.wire.keepers import pack_answer, read_offer
@@ -72,7 +74,8 @@ class Offers:
         if is_named and offer.has_store and member is not None:
             self._named[member.key] = member.record.epoch
         offer = self._authorize(keeper, offer, is_named=is_named)
-        took_bundles = self._answers.apply(keeper, offer, now) or not offer.bundles
+        has_room = self._answers.apply(keeper, offer, now) and not self._is_too_large(offer)
+        took_bundles = has_room or not offer.bundles
         if offer.bundles and took_bundles:
             # Before, to hold back these bundles, and after, to release what they make complete.
             self._keep_order(now)
@@ -92,6 +95,14 @@ class Offers:
         )
         self._wake()
         return pack_answer(answer)
+
+    def _is_too_large(self, offer: Offer) -> bool:
+        """Whether a large page could overflow the backlog. The keeper then sends small ones."""
+        bundles = [wire.parse_bundle(each.raw) for each in offer.bundles]
+        size = sum(max(len(each.raw), each.body_bytes) for each in bundles)
+        if size <= PAGE_BYTES or len(bundles) == 1:
+            return False
+        return sum(each.count for each in bundles) > self._replica.room(FULL_SHARE, size)
 
     def _shape_for(self, keeper: NodeId, *, is_named: bool) -> Shape:
         member = self._driver.members.get(member_key(keeper))

@@ -15,7 +15,8 @@ from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import ForwardedBundle, Process
 from plumtree_quic.messages.keepers import Answer, Offer
 from plumtree_quic.node.keepers.archive import Archive
-from plumtree_quic.proto.groups.page_size import PAGE_BYTES
+from plumtree_quic.proto.groups.forwarder import SLICE_MESSAGES
+from plumtree_quic.proto.groups.page_size import PAGE_BYTES, PageSize
 from plumtree_quic.proto.keepers.kept_group import FIRST_CALL_TIMEOUT_S, KeptGroup
 from plumtree_quic.store.contract import StoredBundle
 
@@ -28,16 +29,21 @@ Call = Callable[[str, Process, NodeId, Offer, float], Awaitable[Answer]]
 
 @attrs.define(eq=False, repr=False)
 class Courier:
-    """Set `wake` to make the next call at once. `on_answer` is awaited after each answer."""
+    """Set `wake` to make the next call at once. `on_answer` is awaited after each answer.
+
+    `rtt_s` is the argument of `PageSize.limit`.
+    """
 
     _group: KeptGroup
     _archive: Archive
     _trust: Trust
     _call: Call
     _is_linked: Callable[[NodeId], bool]
+    _rtt_s: Callable[[NodeId], float]
     _before_offer: Callable[[], None]
     _on_answer: Callable[[KeptGroup], Awaitable[None]]
     wake: asyncio.Event = attrs.field(factory=asyncio.Event)
+    _page_size: PageSize = attrs.field(factory=PageSize)
 
     async def run(self) -> None:
         """Call the group's replicas until canceled."""
@@ -71,10 +77,12 @@ class Courier:
         page: list[StoredBundle] = []
         size = 0
         count = 0
+        limit = self._page_size.limit(self._rtt_s(member), time.monotonic())
         async for stored in self._archive.read(stream, seqs):
             bundle = stored.bundle
-            bundle_size = max(len(bundle.raw), bundle.body_bytes) + len(stored.origin)
-            if page and (size + bundle_size > PAGE_BYTES or count + bundle.count > group.room):
+            bundle_size = _size_of(stored)
+            is_full = size + bundle_size > (limit if count < SLICE_MESSAGES else PAGE_BYTES)
+            if page and (is_full or count + bundle.count > group.room):
                 if not await self._send(target, member, page):
                     return
                 # A large message counts as offered once all of its chunks are.
@@ -86,6 +94,7 @@ class Courier:
                 page = []
                 size = 0
                 count = 0
+                limit = self._page_size.limit(self._rtt_s(member), time.monotonic())
             page.append(stored)
             size += bundle_size
             count += bundle.count
@@ -103,9 +112,22 @@ class Courier:
             for each in page
         )
         full_offer = attrs.evolve(offer, bundles=bundles)
-        answer = await self._call(group.ledger.handler, target, member, full_offer, group.timeout_s)
+        handler = group.ledger.handler
+        sent_at = time.monotonic()
+        is_taken = False
+        try:
+            answer = await self._call(handler, target, member, full_offer, group.timeout_s)
+            is_taken = answer.took_bundles
+        finally:
+            if page or offer.is_greeting:  # the path to a new target can be slower
+                size = sum(map(_size_of, page))
+                self._page_size.on_sent(size, sent_at, time.monotonic(), is_taken=is_taken)
         group.on_answer(offer, answer, time.monotonic())
         if page and not answer.took_bundles:
             group.on_put_off((page[0].bundle.origin, page[0].bundle.epoch), time.monotonic())
         await self._on_answer(group)
         return answer.took_bundles
+
+
+def _size_of(stored: StoredBundle) -> int:
+    return max(len(stored.bundle.raw), stored.bundle.body_bytes) + len(stored.origin)

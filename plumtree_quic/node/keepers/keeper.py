@@ -255,6 +255,7 @@ class Keeper:
             trust=self._driver.trust,
             call=self._call,
             is_linked=self._is_linked,
+            rtt_s=self._requests.transport.channel.large_builtin_rtt_s,
             before_offer=self.flush,
             on_answer=self._on_answer,
         )
