@@ -266,7 +266,7 @@ def dead_letter_did_not_spread(history, receivers, sent):
 
 @excuses("given up")
 def last_replica_stopped(history, sent):
-    """The message was in the final backlog, or arrived after it."""
+    """The message was in the final backlog, waited for a gap or a key, or arrived too late."""
     replicas = history.processes_of(GROUP)
     if any(each.served_until == inf for each in replicas):
         return
@@ -274,6 +274,8 @@ def last_replica_stopped(history, sent):
     final = [each for each in replicas if each.ended_at >= last.served_until]
     due_at, _ = events.due_at(history, sent, replicas)
     first_stop_at = min(each.served_until for each in final)
+    for use in uses("stream blocked", history, replicas, sent):
+        due_at = max(due_at, use.event.ended_at)
     if due_at > first_stop_at or any(sent.id in each.backlog for each in final):
         yield Event("no replica", [each.name for each in final], first_stop_at, inf), ABANDONED
 
