@@ -610,11 +610,22 @@ def recovering_from_fault(history, processes, sent=None):
 
 @excuses("wait", "stream blocked")
 def behind_a_gap_or_key(history, receivers, sent):
-    """The message waits for its key, or with FIFO for an earlier one that a fault has lost."""
+    """The message waits for its key, or with FIFO for an earlier one that a fault has lost.
+
+    FIFO orders whole bundles, so it also waits for the keys of the rest of its burst.
+    """
     awaited = [sent] if sent.id in history.audiences else []
     if "fifo" in history.plan and receivers[0].role != WITNESS and sent.id is not None:
         arrived = {number for each in receivers for number in each.arrivals}
-        awaited += [each for each in _predecessors(history, sent) if each.number not in arrived]
+        burst = [
+            each
+            for each in history.sent
+            if (each.publisher, each.began_at) == (sent.publisher, sent.began_at)
+            and each.id in history.audiences
+        ]
+        awaited += [
+            each for each in _predecessors(history, sent) + burst if each.number not in arrived
+        ]
         awaited += [
             each
             for each in history.unnumbered
@@ -669,7 +680,7 @@ def key_is_lost(history, sample, reason):
         audience = history.audiences.get(sent.id)
         waits_until = max(sent.began_at, process.started_at) + history.plan.cache_ttl_s + SPREAD_S
         is_awaited = f"the key of '{sent.topic}'" in reason and sample.at < waits_until
-        is_kept = sent.publisher.name == process.name and f"group '{GROUP}'" in reason
+        is_kept = process.name in keepers.keepers_of(history, sent) and f"group '{GROUP}'" in reason
         if audience is None or not (is_awaited or is_kept):
             continue
         if not history.plaintext_holders[sent.id]:
