@@ -154,11 +154,12 @@ class Handover:
         count = sum(each in unheld or not self._has_other_owner(each) for each in entries)
         # Messages in transit also reach the staying replicas, unless those joined too late.
         return count + sum(
-            each.message_count
+            not backlog.has_received(each.stream, seq)  # another replica may have had it
             for each in in_transit
             if not (staying and each.is_fetchable)
             and all(peer.has_missed(each.stream, each.first) for peer in staying)
             and not self._is_kept(each.stream)
+            for seq in each.seqs
         )
 
     def _has_other_owner(self, entry: Entry) -> bool:

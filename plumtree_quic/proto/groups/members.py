@@ -1,6 +1,6 @@
 """What the group protocol needs to know about its node and the cluster."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple, Protocol
 
 from plumtree_quic.ids import NodeId
@@ -49,12 +49,13 @@ class IsKept(Protocol):
 class InTransit(NamedTuple):
     """Messages that have begun to arrive, but are not in the backlog yet.
 
-    `is_fetchable` means that they are a large message that a joining replica fetches itself.
+    `seqs` has the sequence number of each. `is_fetchable` means that they are a large message that
+    a joining replica fetches itself.
     """
 
     stream: Process
     first: int
-    message_count: int
+    seqs: Iterable[int]
     is_incomplete: bool = False
     is_fetchable: bool = False
 

@@ -82,6 +82,21 @@ async def test_leaving_replica_hands_over_the_messages_behind_a_gap(cause, durab
         assert shop.losses["group_dropped_abandoned"] == (cause == "chunks")
 
 
+@virtual
+async def test_held_back_messages_that_another_replica_has_finished_are_no_loss():
+    async with cluster(1, config=LARGE) as net:
+        shop = Shop(net, TOPICS, durable=False)
+        await shop.open(store=None)
+        blocked, other = await shop.add(2)
+        await shop.publish(1, topic="orders", interval_s=1)
+        await open_gap(shop, blocked, "chunks")
+        await shop.publish(KEYS, topic="orders", interval_s=0.1)
+        await shop.stop(other)
+        await asyncio.sleep(5)
+        await shop.stop(blocked)
+        assert (shop.missing, +shop.losses) == ([], {})
+
+
 @pytest.mark.parametrize("has_start_expired", [False, True])
 @virtual
 async def test_rolling_update_during_a_slow_large_message_loses_nothing(has_start_expired):
