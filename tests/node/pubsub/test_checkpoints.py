@@ -5,8 +5,12 @@ import asyncio
 import pytest
 
 from plumtree_quic import testing
+from plumtree_quic.ids import member_key
+from plumtree_quic.messages.broadcast import Chunk, Gossip, Repair
 from plumtree_quic.testing import run_in_virtual_time
+from tests.node.pubsub.test_missing_keys import CONFIG, LARGE, POLICY, start, withhold_key
 from tests.node.pubsub.test_repeated_outages import leave, publish, start_service
+from tests.rigs.private import filter_frames
 
 
 @pytest.mark.parametrize("is_seed", [False, True])
@@ -61,3 +65,49 @@ def test_peer_that_catches_up_after_a_partition_causes_no_duplicates():
         assert sorted(service.received) == sorted(sent)
 
     run_in_virtual_time(restart_in_partition())
+
+
+def withhold_message(reader, publisher, seq):
+    def accept(_, frame):
+        bundle = frame.bundle if isinstance(frame, Gossip | Chunk | Repair) else None
+        return bundle is None or (bundle.origin, bundle.first) != (member_key(publisher.id), seq)
+
+    filter_frames(reader, accept)
+
+
+@pytest.mark.parametrize("cause", ["key", "chunk", "order"])
+def test_undelivered_message_does_not_repeat_those_of_other_publishers(cause):
+    received = []
+
+    async def read(message):
+        received.append(message.payload)
+
+    async def start_reader(net):
+        reader = net.node("r")
+        reader.subscriber("**", read, order="fifo" if cause == "order" else "unordered")
+        await reader.start()
+        await asyncio.sleep(5)
+        return reader
+
+    async def restart():
+        async with testing.cluster(0, config=CONFIG, policy=POLICY) as net:
+            delayed = await start(net, "p")
+            other = await start(net, "q")
+            reader = await start_reader(net)
+            if cause == "key":
+                withhold_key(reader)
+            else:
+                withhold_message(reader, delayed, 2)
+            sent = [LARGE] if cause == "chunk" else [b"a", b"b", b"c"]
+            for payload in sent:
+                await delayed.broadcast(payload, "pay.eu" if cause == "key" else "news")
+                await asyncio.sleep(0.05)
+            await other.broadcast(b"other", "news")
+            await asyncio.sleep(1)
+            assert sent[-1] not in received
+            await leave(reader)
+            await start_reader(net)
+        assert set(received) == {*sent, b"other"}
+        assert received.count(b"other") == 1
+
+    run_in_virtual_time(restart())

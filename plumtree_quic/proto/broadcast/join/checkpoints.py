@@ -9,7 +9,7 @@ A checkpoint only prevents duplicates. Leaving a message out of it never causes 
 """
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import attrs
 
@@ -23,8 +23,8 @@ from plumtree_quic.proto.broadcast.streams import Stream, Streams
 MAX_CHECKPOINTS = 32
 
 
-def make_checkpoint(streams: Streams, delivered_until: float) -> Checkpoint:
-    """List the messages received before `delivered_until`, the most recent streams first."""
+def make_checkpoint(streams: Streams, delivered_until: Callable[[MemberKey], float]) -> Checkpoint:
+    """List the messages received before their origin's time, the most recent streams first."""
     entries: list[DigestEntry] = []
     ranges_left = MAX_CHECKPOINT_RANGES
     for stream in sorted(streams.by_key.values(), key=_recency, reverse=True):
@@ -33,7 +33,7 @@ def make_checkpoint(streams: Streams, delivered_until: float) -> Checkpoint:
         # Stop at the first open gap, because the next process would take it for history.
         last = stream.seen.end_of(stream.settled_through + 1)
         delivered = Intervals.of(stream.cached.held.within(1, last))
-        for span in stream.cached_since(delivered_until):
+        for span in stream.cached_since(delivered_until(stream.origin.key)):
             delivered.remove(*span)
         if ranges := delivered.ranges()[:ranges_left]:
             entries.append(DigestEntry(*stream.key, tuple(ranges)))
