@@ -432,6 +432,20 @@ def test_unfinished_large_message_is_reported_only_if_its_publisher_could_not_sa
     assert group.violated == []
 
 
+@pytest.mark.parametrize(
+    ("is_graceful", "cut_off_at", "violated"),
+    [(False, 2.0, []), (True, 2.0, ["reports are true"]), (False, 8.0, ["reports are true"])],
+)
+def test_returning_relay_causes_a_gap_only_after_a_crash(is_graceful, cut_off_at, violated):
+    story = Story("fifo", "reader-1")
+    sent = story.publish(1.0)
+    story.call("reader-1", sent, 1.0)
+    story.partition("api-2", cut_off_at, 30.0)
+    restarted = story.end("reader-1", 12.0, is_graceful=is_graceful, back_at=15.0)
+    restarted.gaps.append(Gap(sent.id.origin, 1, 1, 1))
+    assert story.violated == violated
+
+
 def test_running_node_must_count_what_on_gap_announces():
     story = Story("fifo", "reader-2")
     story.publish(11.0)

@@ -374,10 +374,13 @@ def holders_out_of_reach(history, receivers, sent):
 def resent_by_a_returning_peer(history, receivers, sent):
     """A peer that missed a restart resends what the old process may not have had, too late.
 
-    The new process cannot tell whether its predecessor had the message.
+    The new process cannot tell whether its predecessor had the message. After a crash there is no
+    checkpoint, so this includes the messages that such a peer has fetched from other publishers.
     """
+    others = [each for each in history.processes if each not in receivers]
     for downtime in events.downtimes_of(history, receivers):
-        for partition in events.partitions_of(history, [sent.publisher]):
+        peers = others if downtime.is_fault else [sent.publisher]
+        for partition in events.partitions_of(history, peers):
             is_recent = 0 <= partition.began_at - sent.began_at < REPEATED_AFTER_CRASH_S
             if is_recent and partition.overlaps(downtime.began_at, downtime.ended_at):
                 yield partition
