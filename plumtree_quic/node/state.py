@@ -68,6 +68,7 @@ class NodeState:
         are_clients_busy: returns True while control socket clients are still acking messages.
         accepts_broadcasts: set to False when shutdown starts to flush the accepted broadcasts.
         is_stopping: whether `leave` or `shutdown` was called. `drain` does not set it.
+        has_stopped_work: set after step 2 of a shutdown. `drain` does not set it either.
         work_allowed: set once application code may run, which waits for the shared maps to load.
         links_closed: set when shutdown has closed the links and the store.
         closed: set when shutdown is complete.
@@ -89,6 +90,7 @@ class NodeState:
     are_clients_busy: Callable[[], bool] = lambda: False
     accepts_broadcasts: bool = True
     is_stopping: bool = False
+    has_stopped_work: bool = False
     work_allowed: asyncio.Event = attrs.field(factory=asyncio.Event)
     links_closed: asyncio.Event = attrs.field(factory=asyncio.Event)
     closed: asyncio.Event = attrs.field(factory=asyncio.Event)
@@ -127,9 +129,13 @@ class NodeState:
             )
         return self.started_driver
 
-    def driver_for_broadcast(self) -> "Driver":
-        """Like `driver`, but also raise on the wrong event loop or once broadcasts are disabled."""
+    def driver_for_broadcast(self, ignores_drain: bool = False) -> "Driver":
+        """Like `driver`, but also raise on the wrong event loop or once broadcasts are disabled.
+
+        With `ignores_drain`, they are disabled only once the subscribers have stopped.
+        """
         self.check_loop()
-        if not self.accepts_broadcasts and self.phase == "draining":
+        is_accepted = self.accepts_broadcasts or (ignores_drain and not self.has_stopped_work)
+        if not is_accepted and self.phase == "draining":
             raise NodeClosed("the node is draining and no longer accepts broadcasts")
         return self.driver()

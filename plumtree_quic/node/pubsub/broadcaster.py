@@ -112,11 +112,13 @@ class Broadcaster:
         on_sequenced: OnSequenced | None = None,
         *,
         source: Message | None = None,
+        ignores_drain: bool = False,
     ) -> Awaitable[Receipt]:
         """Validate the arguments of `Node.broadcast`, and return an awaitable that publishes.
 
         `on_sequenced` is called for each batch before any local subscription receives that batch.
-        `source` is the received message whose payload this is.
+        `source` is the received message whose payload this is. For `ignores_drain`, see
+        `NodeState.driver_for_broadcast`.
         """
         if type(topic) is not str or topic not in self._allowed_topics:
             topic = check_topic(topic)
@@ -124,6 +126,8 @@ class Broadcaster:
         packed_trace = wire.pack_trace(check_string("trace", trace)) if trace else b""
         packed_headers = wire.pack_headers(headers) if headers is not None else b""
         send = self._send if self._spans is None else self._send_traced
+        if ignores_drain:
+            send = partial(send, ignores_drain=True)
         provenance = None
         if source is not None:
             self._state.driver()  # raises if the node is not running
@@ -169,16 +173,19 @@ class Broadcaster:
         timeout_s: float | None,
         on_sequenced: OnSequenced | None,
         provenance: Provenance | None,
+        *,
+        ignores_drain: bool = False,
     ) -> Receipt:
         assert self._spans is not None
+        send = partial(self._send, ignores_drain=ignores_drain)
         trace_context = trace_context or self._spans.current()
         if not (trace_context and trace_context[-1] & wire.TRACE_SAMPLED):
-            return await self._send(
+            return await send(
                 payloads, topic, trace_context, headers, timeout_s, on_sequenced, provenance
             )
         with self._spans.publish(trace_context, topic, payloads) as span:
             trace_context = span.context
-            receipt = await self._send(
+            receipt = await send(
                 payloads, topic, trace_context, headers, timeout_s, on_sequenced, provenance
             )
             span.set_message_id(receipt.id)
@@ -193,8 +200,10 @@ class Broadcaster:
         timeout_s: float | None,
         on_sequenced: OnSequenced | None,
         provenance: Provenance | None,
+        *,
+        ignores_drain: bool = False,
     ) -> Receipt:
-        driver = self._state.driver_for_broadcast()
+        driver = self._state.driver_for_broadcast(ignores_drain)
         self._thread_id = get_ident()
         self._check_sendable(driver, payloads, topic)
         deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
@@ -212,7 +221,7 @@ class Broadcaster:
             error_text = "no seed has responded yet; nothing was sent"
             flushed = self.join_buffer.done.wait()
             await self._wait_with_deadline(flushed, deadline, error_text, "seeds")
-            self._state.driver_for_broadcast()  # raises if the node stopped during the wait
+            self._state.driver_for_broadcast(ignores_drain)  # the node may have stopped meanwhile
         index = 0
         first_seq = 0
         last_seq = 0
@@ -230,6 +239,7 @@ class Broadcaster:
                     progress_text=progress,
                     on_sequenced=on_sequenced,
                     provenance=provenance,
+                    ignores_drain=ignores_drain,
                 )
                 first_seq = first_seq or large_first_seq
                 index += 1
@@ -239,7 +249,7 @@ class Broadcaster:
                 error_text = f"the send buffer stayed full{progress}"
                 writable = self.publisher.wait_writable()
                 await self._wait_with_deadline(writable, deadline, error_text)
-                self._state.driver_for_broadcast()
+                self._state.driver_for_broadcast(ignores_drain)
                 if _needs_chunks(driver, size, topic):
                     continue  # the topic became private during the wait
             batch = payloads[index : index + wire.MAX_BUNDLE_MESSAGES]
@@ -254,7 +264,7 @@ class Broadcaster:
             if is_bundle_full:
                 await asyncio.sleep(0)
                 if index < len(payloads):
-                    self._state.driver_for_broadcast()
+                    self._state.driver_for_broadcast(ignores_drain)
         if last_small_seq and self._state.store is not None and self._state.store.durable:
             error_text = f"message {last_seq} is being sent but is not yet stored"
             if first_seq != last_seq:
@@ -280,14 +290,15 @@ class Broadcaster:
         progress_text: str,
         on_sequenced: OnSequenced | None,
         provenance: Provenance | None,
+        ignores_drain: bool,
     ) -> tuple[int, int]:
         """Send a chunked message, and return its first and last sequence numbers."""
-        self._state.driver_for_broadcast()
+        self._state.driver_for_broadcast(ignores_drain)
         error_text = (
             f"another large message is still being sent; this one was not sent{progress_text}"
         )
         await self._wait_with_deadline(self.publisher.wait_for_large_slot(), deadline, error_text)
-        self._state.driver_for_broadcast()
+        self._state.driver_for_broadcast(ignores_drain)
         self._state.measures.message_size.observe(len(payload))
         first_seq, last_seq, all_queued = self.publisher.accept_large(
             topic, payload, trace_context, headers, provenance

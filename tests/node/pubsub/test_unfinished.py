@@ -8,7 +8,7 @@ import time
 import attrs
 import pytest
 
-from plumtree_quic import GiveUp, MemoryStore
+from plumtree_quic import GiveUp, MemoryStore, NodeClosed
 from plumtree_quic.api.message import Gap
 from plumtree_quic.testing import cluster
 from plumtree_quic.typed import typed
@@ -152,15 +152,28 @@ async def test_retry_that_shutdown_cuts_off_is_dead_lettered(has_left):
         assert (sorted(each.payload for each in await take_all(letters)), losses) == (PAYLOADS, {})
 
 
-@pytest.mark.parametrize("is_drained", [False, True])
 @virtual
-async def test_dead_letter_that_a_stopping_node_rejects_is_reported(is_drained):
+async def test_dead_letter_that_a_stopping_node_rejects_is_reported():
     async with cluster(1) as net:
-        async with worker(net, fail_late, concurrency=3, dead_letter="failed") as (node, losses):
-            if is_drained:
-                await node.drain()
-                await asyncio.sleep(20.0)
+        async with worker(net, fail_late, concurrency=3, dead_letter="failed") as (_, losses):
+            pass
         assert losses == {"dead_letters_unsent": 3}
+
+
+@pytest.mark.parametrize("size", [10, 60_000])
+@pytest.mark.parametrize(("ack", "letter_count"), [("auto", 4), ("manual", 0)])
+@virtual
+async def test_drained_node_dead_letters_what_it_would_otherwise_lose(ack, letter_count, size):
+    async with cluster(1) as net:
+        letters = net[0].subscribe("failed")
+        options = {"concurrency": 3, "dead_letter": "failed", "ack": ack, "store": MemoryStore()}
+        async with worker(net, fail_late, **options) as (node, losses):
+            await node.drain()
+            await net[0].broadcast(bytes(size), "orders")
+            await asyncio.sleep(30.0)
+            with pytest.raises(NodeClosed):
+                await node.broadcast(b"", "failed")
+        assert (len(await take_all(letters)), losses) == (letter_count, {})
 
 
 @pytest.mark.parametrize(
