@@ -460,28 +460,53 @@ def restart_window(history, first, second):
         yield attrs.evolve(events.end_of(process), began_at=since)
 
 
+def _between(history, first, second):
+    """Return a node's processes, from that of one call to the one before that of the other."""
+    receivers = history.processes_of(first.process.name)
+    return receivers[receivers.index(first.process) : receivers.index(second.process)]
+
+
+def _faults_at_end(history, process):
+    """Yield the faults that kept a process from leaving its checkpoint with its neighbors."""
+    yield from events.crashes_of([process])
+    for partition in events.partitions_of(history, [process]):
+        if partition.overlaps(process.served_until - SPREAD_S, process.ended_at):
+            yield partition
+
+
 @excuses("duplicate")
 def stopped_before_catching_up(history, first, second):
-    """The process ended while something was missing, so the next one starts before that."""
-    receivers = history.processes_of(first.process.name)
+    """The process ended while something was missing, so the next one starts before that.
+
+    A checkpoint limits this to the messages of the same publisher. A store's bookmark does not.
+    """
     since = first.ended_at + REPEATED_AFTER_STOP_S
-    for process in receivers[receivers.index(first.process) : receivers.index(second.process)]:
-        if process.served_until < process.ready_at + SPREAD_S:
+    for process in _between(history, first, second):
+        faults = list(_faults_at_end(history, process))
+        has_checkpoint = not (faults or history.plan.has_store(process.name))
+        may_hold_back = "fifo" in history.plan and process is first.process
+        is_short = process.served_until < process.ready_at + SPREAD_S
+        if is_short and (may_hold_back or not has_checkpoint):
             yield attrs.evolve(events.end_of(process), began_at=process.started_at)
         for sent in history.sent:
+            if has_checkpoint and sent.publisher.name != first.sent.publisher.name:
+                continue
             is_missing = process.arrivals.get(sent.number, inf) > process.served_until
             is_awaited = sent.number in process.keyless or sent.size >= LARGE_BYTES[0]
             if is_missing and is_awaited and process.started_at < sent.began_at < since:
                 yield attrs.evolve(events.end_of(process), began_at=sent.began_at)
-        for partition in events.partitions_of(history, [process]):
-            is_recent = partition.overlaps(process.served_until - SPREAD_S, process.ended_at)
-            if is_recent and partition.began_at < first.ended_at + REPEATED_AFTER_CRASH_S:
-                yield partition
+        for fault in faults:
+            if fault.kind != "crash" and fault.began_at < first.ended_at + REPEATED_AFTER_CRASH_S:
+                yield fault
 
 
 @excuses("duplicate")
 def relayed_by_a_node_catching_up(history, first, second):
-    """To a new process, what another node fetches after an outage looks like delayed gossip."""
+    """Without a checkpoint, what another node fetches after an outage looks like delayed gossip."""
+    processes = _between(history, first, second)
+    faults = [fault for each in processes for fault in _faults_at_end(history, each)]
+    if not faults or history.plan.has_store(first.process.name):
+        return
     others = [each for each in history.processes if each.name != first.process.name]
     outages = events.partitions_of(history, others)
     for name in sorted({each.name for each in others}):
@@ -492,7 +517,7 @@ def relayed_by_a_node_catching_up(history, first, second):
         if has_missed_it and outage.overlaps(
             first.process.served_until - SPREAD_S, second.started_at
         ):
-            yield outage
+            yield attrs.evolve(outage, kind=faults[0].kind, names=outage.names | faults[0].names)
 
 
 # --- a later job of a key starts first ------------------------------------------------------------
