@@ -4,6 +4,8 @@ import asyncio
 
 import pytest
 
+from plumtree_quic.node.undelivered import HOLD_GRACE_S
+from plumtree_quic.proto.core import Core
 from plumtree_quic.testing import cluster
 from tests.node.pubsub.test_graceful import CONFIG, POLICY, SETTLE_S, Reader, readers
 from tests.rigs.private import drop_keys, virtual
@@ -26,3 +28,18 @@ async def test_one_acknowledgment_of_the_leave_is_enough(is_iterator, is_cut_off
         else:
             await reader.start(settle_s=SETTLE_S)
             assert (reader.received, reader.alarms) == ([b"4.20", b"public"], [])
+
+
+@readers
+@virtual
+async def test_long_wait_for_an_earlier_process_is_passed_on(is_iterator, monkeypatch):
+    async with cluster(2, config=CONFIG) as net:
+        reader = await Reader(net, is_iterator=is_iterator).start(settle_s=3)
+        with monkeypatch.context() as patch:
+            patch.setattr(Core, "expects_earlier", lambda *_: True)  # as while links keep changing
+            await net[0].broadcast(b"first", "news")
+            await asyncio.sleep(HOLD_GRACE_S + 1)
+            await reader.leave()
+        assert reader.received == []
+        await reader.start(settle_s=SETTLE_S)
+        assert (reader.received, reader.alarms) == ([b"first"], [])
