@@ -204,6 +204,16 @@ def test_late_range_without_messages_for_the_subscription_is_no_loss(epoch):
     assert (rig.put(4, epoch=epoch), rig.queue.late) == ([MissingRange(A, epoch, 4, 4)], 1)
 
 
+@pytest.mark.parametrize(("last_skipped", "gaps"), [(8, []), (6, [MissingRange(A, 2, 7, 8)])])
+def test_flush_before_a_stream_has_started_reports_no_gap_for_the_baseline(last_skipped, gaps):
+    rig = Rig()
+    rig.offered_epochs.add(1)
+    rig.see(1, last_skipped, epoch=2)
+    rig.put(9, epoch=2)
+    assert rig.advance(baseline=True) == []
+    assert seqs(rig.queue.flush(rig.now)) == [*gaps, 9]
+
+
 def test_item_limit_skips_the_first_gap_of_the_largest_origin():
     # The limit fits exactly four items in four ranges.
     rig = Rig(items_max=8)
