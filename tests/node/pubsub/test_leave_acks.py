@@ -1,13 +1,21 @@
 """A node leaves its undelivered messages to its next process if any peer knows that it has left."""
 
 import asyncio
+from collections import Counter
 
 import pytest
 
 from plumtree_quic.node.undelivered import HOLD_GRACE_S
 from plumtree_quic.proto.core import Core
 from plumtree_quic.testing import cluster
-from tests.node.pubsub.test_graceful import CONFIG, POLICY, SETTLE_S, Reader, readers
+from tests.node.pubsub.test_graceful import (
+    CONFIG,
+    POLICY,
+    SETTLE_S,
+    Reader,
+    publish_large_then_small,
+    readers,
+)
 from tests.rigs.private import drop_keys, virtual
 
 
@@ -43,3 +51,23 @@ async def test_long_wait_for_an_earlier_process_is_passed_on(is_iterator, monkey
         assert reader.received == []
         await reader.start(settle_s=SETTLE_S)
         assert (reader.received, reader.alarms) == ([b"first"], [])
+
+
+@readers
+@virtual
+async def test_long_wait_for_one_publisher_repeats_nothing_of_another(is_iterator):
+    async with cluster(2, config=CONFIG, policy=POLICY) as net:
+        net.delay(0.05, net[1])
+        reader = await Reader(net, is_iterator=is_iterator).start(settle_s=3)
+        drop_keys(reader.node)
+        await net[0].broadcast(b"4.20", "pay.eu")
+        await asyncio.sleep(1)
+        await net[1].broadcast(b"early", "news")
+        await asyncio.sleep(3)
+        sending = await publish_large_then_small(net[1])
+        await reader.leave()
+        await reader.start()
+        await sending
+        await asyncio.sleep(SETTLE_S)
+        assert Counter(reader.received) == Counter([b"early", b"4.20", "large", b"small"])
+        assert reader.alarms == []
