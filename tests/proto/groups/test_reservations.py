@@ -7,7 +7,7 @@ from plumtree_quic.proto.groups import assigner
 from plumtree_quic.proto.groups.barriers import FRESH_S
 from plumtree_quic.proto.groups.replica import MAX_RECOVERY_S, RECOVERY_S, Replica
 from plumtree_quic.proto.groups.reservations import MAX_RESERVATION_S
-from tests.proto.groups.test_replica import STREAM, A, Members, parcel, work_off
+from tests.proto.groups.test_replica import STREAM, A, B, Members, exchange, parcel, work_off
 
 API = NodeId("spiffe://shop/api")
 OTHER = (member_key(NodeId("spiffe://shop/cron")), 1)
@@ -123,3 +123,18 @@ def test_first_replica_waits_longer_only_for_a_keeper_that_makes_progress(is_mov
         if run(replica, second):
             break
     assert second == 1 + wait_s
+
+
+@pytest.mark.parametrize("is_leaving", [True, False])
+def test_joining_replica_waits_for_keepers_unless_a_staying_one_works(is_leaving):
+    old, new = (
+        Replica(Members(each), 1, 10_000, 1 << 20, 100.0, is_keyed=True, is_durable=each == B)
+        for each in (A, B)
+    )
+    old.start(0.0)
+    new.start(0.0)
+    if is_leaving:
+        old.leave(0.0)
+    new.set_barriers(API, ((STREAM, 1),), 1.0)
+    exchange({A: old, B: new}, 1.0)
+    assert new.is_recovering is is_leaving
