@@ -8,7 +8,6 @@ replica (see horizon.py).
 
 import heapq
 from collections import defaultdict
-from math import inf
 
 import attrs
 
@@ -18,9 +17,12 @@ from plumtree_quic.proto.groups.backlog import Declined, Entry
 
 # Long enough for a keeper to notice that its replica has failed, and to turn to another.
 BARRIER_TIMEOUT_S = 6.0
-# How long, in total, a replica waits for declined messages that are behind a barrier. A keeper sets
+# How long a replica waits for declined messages that are behind a barrier. A keeper sets
 # one for a moment whenever it turns to a replica, but must not hold up other publishers for long.
 MAX_DECLINED_WAIT_S = 2.0
+# The rate at which that allowance returns while no barrier is in the way. Without the wait, two
+# calls for one key can overlap.
+DECLINED_WAIT_REFILL = 0.1
 # How long a barrier is fresh after it was set or moved. A working keeper needs a few round trips.
 FRESH_S = 2.0
 
@@ -37,7 +39,8 @@ class Barriers:
     _parked: defaultdict[MemberKey, list[tuple[int, int, Entry]]] = attrs.field(
         factory=lambda: defaultdict(list)
     )
-    _waiting_since: float = inf
+    _checked_at: float = 0.0
+    _is_held: bool = False
     _waited_s: float = 0.0
 
     def set(
@@ -74,10 +77,12 @@ class Barriers:
 
     def may_wait_for(self, declined: Declined | None, now: float) -> bool:
         """Whether all publishers' later messages may wait for these. None ends the last wait."""
-        self._waited_s += max(0.0, now - self._waiting_since)
-        is_held = declined is not None and self.holds(declined.stream, declined.last)
-        self._waiting_since = now if is_held else inf
-        return not is_held or self._waited_s < MAX_DECLINED_WAIT_S
+        rate = 1.0 if self._is_held else -DECLINED_WAIT_REFILL
+        waited_s = self._waited_s + rate * max(0.0, now - self._checked_at)
+        self._waited_s = min(MAX_DECLINED_WAIT_S, max(0.0, waited_s))
+        self._checked_at = now
+        self._is_held = declined is not None and self.holds(declined.stream, declined.last)
+        return not self._is_held or self._waited_s < MAX_DECLINED_WAIT_S
 
     @property
     def parked_count(self) -> int:

@@ -4,7 +4,8 @@ import pytest
 
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.proto.groups import assigner
-from plumtree_quic.proto.groups.barriers import FRESH_S
+from plumtree_quic.proto.groups.backlog import Declined
+from plumtree_quic.proto.groups.barriers import FRESH_S, Barriers
 from plumtree_quic.proto.groups.replica import MAX_RECOVERY_S, RECOVERY_S, Replica
 from plumtree_quic.proto.groups.reservations import MAX_RESERVATION_S
 from tests.proto.groups.test_replica import STREAM, A, B, Members, exchange, parcel, work_off
@@ -138,3 +139,16 @@ def test_joining_replica_waits_for_keepers_unless_a_staying_one_works(is_leaving
     new.set_barriers(API, ((STREAM, 1),), 1.0)
     exchange({A: old, B: new}, 1.0)
     assert new.is_recovering is is_leaving
+
+
+def test_earlier_barrier_does_not_end_all_later_waits_for_declined_messages():
+    barriers = Barriers()
+
+    def may_wait(now, *positions):
+        barriers.set(API, positions, now)
+        barriers.update(now, has_room=True)
+        return barriers.may_wait_for(Declined(1, 1, 1, STREAM), now)
+
+    assert [may_wait(now, (STREAM, 1)) for now in (1.0, 3.0, 60.0)] == [True, False, False]
+    assert may_wait(61.0)
+    assert [may_wait(now, (STREAM, 1)) for now in (71.0, 71.5, 72.5)] == [True, True, False]
