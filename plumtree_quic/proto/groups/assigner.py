@@ -18,7 +18,7 @@ from plumtree_quic.proto.groups.barriers import Barriers
 from plumtree_quic.proto.groups.members import Members
 from plumtree_quic.proto.groups.ownership import owner_of
 from plumtree_quic.proto.groups.peer import Peer
-from plumtree_quic.proto.groups.reservations import Reservations
+from plumtree_quic.proto.groups.reservations import Reservations, in_publishing_order
 from plumtree_quic.proto.groups.schedule import Schedule
 
 # About 10 ms of hashing with ten replicas.
@@ -82,7 +82,7 @@ class Assigner:
 
     def update_barriers(self, now: float, *, has_room: bool) -> None:
         """Schedule the messages that no longer wait for a keeper."""
-        self._assign(self.barriers.update(now, has_room=has_room))
+        self._assign(in_publishing_order(self.barriers.update(now, has_room=has_room)))
 
     def update_reservations(self, is_waiting: Callable[[Process, int], bool], now: float) -> None:
         """Schedule the messages whose keys are no longer reserved."""

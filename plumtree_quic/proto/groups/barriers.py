@@ -8,6 +8,7 @@ replica (see horizon.py).
 
 import heapq
 from collections import defaultdict
+from collections.abc import Callable
 
 import attrs
 
@@ -53,6 +54,15 @@ class Barriers:
         if barriers:
             self._by_source[source] = now, barriers
         return barriers != previous
+
+    def supersede(self, origin: MemberKey, has_left: Callable[[Process], bool]) -> bool:
+        """Lift a publisher's barriers from replicas that have left. Return whether it had any."""
+        has_changed = False
+        for source, (set_at, rows) in list(self._by_source.items()):
+            if not isinstance(source, str) and has_left(source):
+                others = tuple(row for row in rows if row[0][0] != origin)
+                has_changed |= self.set(source, others, set_at)
+        return has_changed
 
     def to_pass_on(self, own: Positions) -> Positions:
         """Return the keepers' barriers together with these, for another replica."""

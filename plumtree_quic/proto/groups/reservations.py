@@ -92,7 +92,7 @@ class Reservations:
         parked = self._parked
         self.clear_parked()
         released = []
-        for entry in _in_publishing_order(parked):
+        for entry in in_publishing_order(parked):
             # Publishers that take turns must not keep a message waiting.
             is_overdue = now > parked[entry] + MAX_RESERVATION_S
             if is_overdue or not self._park(entry, parked[entry]):
@@ -100,7 +100,7 @@ class Reservations:
         return released
 
 
-def _in_publishing_order(entries: Iterable[Entry]) -> Iterator[Entry]:
+def in_publishing_order(entries: Iterable[Entry]) -> Iterator[Entry]:
     """Like `Backlog.in_publishing_order`, for some of its messages."""
     by_position = sorted(entries, key=attrgetter("stream", "seq"))
     by_origin = [list(each) for _, each in groupby(by_position, lambda entry: entry.stream[0])]

@@ -152,3 +152,26 @@ def test_earlier_barrier_does_not_end_all_later_waits_for_declined_messages():
     assert [may_wait(now, (STREAM, 1)) for now in (1.0, 3.0, 60.0)] == [True, False, False]
     assert may_wait(61.0)
     assert [may_wait(now, (STREAM, 1)) for now in (71.0, 71.5, 72.5)] == [True, True, False]
+
+
+def test_messages_that_barriers_release_together_are_merged():
+    replica = replica_at(1)
+    replica.set_barriers(API, ((STREAM, 1), (OTHER, 1)), 1.0)
+    for each in (job(1), job(2, OTHER), job(3), job(4, OTHER)):
+        replica.receive(each, 1.0)
+    assert run(replica, 1.0 + FRESH_S) == []
+    replica.set_barriers(API, (), 3.5)
+    assert run(replica, 3.5) == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize(("has_left", "started"), [(True, [1]), (False, [])])
+def test_keeper_lifts_its_barrier_that_a_departed_replica_passed_on(monkeypatch, has_left, started):
+    monkeypatch.setattr(OneMember, "has_left", lambda *_: has_left)
+    replica = replica_at(1)
+    replica._assigner.barriers.set((member_key(B), 1), ((STREAM, 1), (OTHER, 1)), 1.0)
+    replica._update_barriers(1.0)
+    for each in (job(1), job(2, OTHER)):
+        replica.receive(each, 1.0)
+    assert run(replica, 2.0) == []
+    replica.set_barriers(API, (), 2.0)
+    assert run(replica, 2.0) == started
