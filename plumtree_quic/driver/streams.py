@@ -19,9 +19,14 @@ if TYPE_CHECKING:
 
 @attrs.define(eq=False, repr=False)
 class Streams:
-    """The streams that a started driver has received."""
+    """The streams that a started driver has received.
+
+    Attributes:
+        has_ordered_reader: whether a FIFO subscription has been opened, even if it is now closed.
+    """
 
     _driver: "Driver"
+    has_ordered_reader: bool = False
 
     def origin_id(self, origin: MemberKey) -> NodeId | None:
         """Return the ID of a member or of any other known origin, or None."""

@@ -111,3 +111,41 @@ def test_undelivered_message_does_not_repeat_those_of_other_publishers(cause):
         assert received.count(b"other") == 1
 
     run_in_virtual_time(restart())
+
+
+def test_fifo_subscriber_repeats_everything_after_the_first_repeated_message():
+    runs = []
+
+    async def start_reader(net):
+        async def read(message):
+            received.append(message.payload)
+
+        runs.append(received := [])
+        reader = net.node("reader")
+        reader.subscriber("events", read, order="fifo")
+        await reader.start()
+        return reader
+
+    async def restart_twice():
+        async with testing.cluster(1) as net:
+            publisher = await start(net, "p")
+            reader = await start_reader(net)
+            await asyncio.sleep(3)
+            await leave(reader)
+            await publisher.broadcast(b"old", "events")
+            await asyncio.sleep(3)
+            reader = await start_reader(net)
+            allow_repairs = filter_frames(reader, lambda _, frame: type(frame) is not Repair)
+            await asyncio.sleep(0.1)
+            await publisher.broadcast(b"new", "events")  # held back until "old" has been fetched
+            await asyncio.sleep(2)
+            allow_repairs()
+            async with asyncio.timeout(10):
+                while len(runs[1]) < 2:
+                    await asyncio.sleep(0.01)
+            await leave(reader)
+            await start_reader(net)
+            await asyncio.sleep(8)
+
+    run_in_virtual_time(restart_twice())
+    assert runs == [[], [b"old", b"new"], [b"old", b"new"]]

@@ -16,33 +16,55 @@ import attrs
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.broadcast import MAX_CHECKPOINT_RANGES, Checkpoint, DigestEntry
+from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.broadcast.missing import StreamKey
-from plumtree_quic.proto.broadcast.streams import Stream, Streams
+from plumtree_quic.proto.broadcast.streams import Origin, Streams
 
 # Limits what a joining node is sent to about 400 KB. Not tuned.
 MAX_CHECKPOINTS = 32
 
 
-def make_checkpoint(streams: Streams, delivered_until: Callable[[MemberKey], float]) -> Checkpoint:
-    """List the messages received before their origin's time, the most recent streams first."""
+def make_checkpoint(
+    streams: Streams, delivered_until: Callable[[MemberKey], float], *, is_ordered: bool = False
+) -> Checkpoint:
+    """List the messages that arrived before `delivered_until(origin)`, recent origins first.
+
+    `is_ordered` is true if the node has had a FIFO subscription.
+    """
     entries: list[DigestEntry] = []
     ranges_left = MAX_CHECKPOINT_RANGES
-    for stream in sorted(streams.by_key.values(), key=_recency, reverse=True):
-        if stream.origin is streams.local.origin:
+    for origin in sorted(streams.origins.values(), key=_recency, reverse=True):
+        if origin is streams.local.origin:
             continue
-        # Stop at the first open gap, because the next process would take it for history.
-        last = stream.seen.end_of(stream.settled_through + 1)
-        delivered = Intervals.of(stream.cached.held.within(1, last))
-        for span in stream.cached_since(delivered_until(stream.origin.key)):
-            delivered.remove(*span)
-        if ranges := delivered.ranges()[:ranges_left]:
-            entries.append(DigestEntry(*stream.key, tuple(ranges)))
-            ranges_left -= len(ranges)
+        for key, delivered in _delivered(origin, delivered_until(origin.key), is_ordered):
+            if ranges := delivered[:ranges_left]:
+                entries.append(DigestEntry(*key, tuple(ranges)))
+                ranges_left -= len(ranges)
     return Checkpoint(streams.local.origin.key, 0, tuple(entries))
 
 
-def _recency(stream: Stream) -> tuple[float, StreamKey]:
-    return stream.origin.received_at, stream.key
+def _delivered(
+    origin: Origin, until: float, is_ordered: bool
+) -> Iterator[tuple[StreamKey, list[Range]]]:
+    """Yield the cached ranges that arrived before `until`, for each stream from the oldest."""
+    for _, stream in sorted(origin.epochs.items()):
+        # Stop at the first open gap, because the next process would take it for history.
+        last = stream.seen.end_of(stream.settled_through + 1)
+        recent = stream.cached_since(until)
+        if is_ordered and recent:
+            # If a FIFO subscriber gets a message again, it must get the later ones again too.
+            # Otherwise, it would be left with an older update applied on top of a newer one.
+            first_recent, _ = recent[0]
+            yield stream.key, stream.cached.held.within(1, min(last, first_recent - 1))
+            return
+        delivered = Intervals.of(stream.cached.held.within(1, last))
+        for span in recent:
+            delivered.remove(*span)
+        yield stream.key, delivered.ranges()
+
+
+def _recency(origin: Origin) -> tuple[float, MemberKey]:
+    return origin.received_at, origin.key
 
 
 @attrs.define(eq=False, repr=False)

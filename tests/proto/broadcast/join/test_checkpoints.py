@@ -56,6 +56,16 @@ def test_checkpoint_stops_at_an_open_gap():
     assert make_checkpoint(core_with([1, 2, 4]).streams, lambda _: 9.0) == checkpoint("me", (1, 2))
 
 
+@pytest.mark.parametrize("is_ordered", [False, True])
+def test_checkpoint_of_a_fifo_reader_stops_at_the_first_recent_message(is_ordered):
+    me = core_with([1, 2, 4])
+    me.receive(OTHER, Gossip(1, bundle(1, epoch=2)), 5.0)
+    me.receive(OTHER, Gossip(1, bundle(3)), 9.0)
+    made = make_checkpoint(me.streams, lambda _: 8.0, is_ordered=is_ordered)
+    listed = {entry.epoch: entry.held for entry in made.entries}
+    assert listed == ({1: ((1, 2),)} if is_ordered else {1: ((1, 2), (4, 4)), 2: ((1, 1),)})
+
+
 def test_checkpoint_omits_the_baseline_because_a_peer_may_still_correct_it():
     me = core()
     me.link_up(SOURCE, 0.0)
