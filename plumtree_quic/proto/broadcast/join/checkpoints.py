@@ -72,7 +72,7 @@ class Checkpoints:
     """The latest checkpoints that this node has received, including those of its predecessors.
 
     Args:
-        ttl_s: for how long after a member has left its checkpoint is passed on.
+        ttl_s: how long a checkpoint is valid, from the time that its member left.
     """
 
     _ttl_s: float
@@ -86,15 +86,15 @@ class Checkpoints:
         self._received.append((now - checkpoint.age_ms / 1000, checkpoint))
 
     def recent(self, now: float) -> Iterator[Checkpoint]:
-        """Yield the checkpoints to send to a joining node."""
+        """Yield the checkpoints that have not expired, each with its current age."""
         for left_at, checkpoint in self._received:
             if now - left_at < self._ttl_s:
                 yield attrs.evolve(checkpoint, age_ms=int(1000 * (now - left_at)))
 
-    def delivered_by(self, member: MemberKey) -> dict[StreamKey, Intervals]:
+    def delivered_by(self, member: MemberKey, now: float) -> dict[StreamKey, Intervals]:
         """Return the messages that the earlier processes of `member` have delivered."""
         delivered: dict[StreamKey, Intervals] = {}
-        for _, checkpoint in self._received:
+        for checkpoint in self.recent(now):
             for entry in checkpoint.entries if checkpoint.member == member else ():
                 seqs = delivered.setdefault((entry.origin, entry.epoch), Intervals())
                 for span in entry.held:

@@ -95,6 +95,18 @@ def test_outage_digest_and_confirmation_omit_what_the_peer_has_delivered():
     assert me.sync.confirmations[BACK].unconfirmed[key("o"), 1].ranges() == [(8, 10)]
 
 
+def test_forged_checkpoint_stops_hiding_missed_messages_when_it_expires():
+    me = core()
+    me.link_up(SOURCE, 0.0)
+    me.receive(SOURCE, checkpoint("back", (1, 1_000)), 0.0)
+    me.receive(SOURCE, Digest((), round=1), 0.0)
+    me.baseline.on_peer_stopped(BACK, 500.0, 500.0, has_unacked=True)
+    me.receive(SOURCE, Gossip(1, bundle(1)), 501.0)
+    me.link_up(BACK, 502.0, supports_cutoff=True)
+    digests = frames_in(me.receive(BACK, DigestHashes(bytes(2_048), 1), 502.0), Digest)
+    assert [page.entries for page in digests if page.round == 0] == [entries((1, 1))]
+
+
 def test_joining_peer_gets_the_checkpoints_once():
     me = core_with([])
     me.receive(OTHER, checkpoint("other", (1, 7)), 1.0)
@@ -139,7 +151,7 @@ def test_checkpoints_of_successive_processes_add_up():
     checkpoints = Checkpoints(60.0)
     for each in (checkpoint("a", (1, 3)), checkpoint("b", (4, 5)), checkpoint("a", (6, 7))):
         checkpoints.add(each, 0.0)
-    assert checkpoints.delivered_by(key("a"))[key("o"), 1].ranges() == [(1, 3), (6, 7)]
+    assert checkpoints.delivered_by(key("a"), 0.0)[key("o"), 1].ranges() == [(1, 3), (6, 7)]
 
 
 def test_checkpoints_are_limited_in_number_and_age():
