@@ -31,7 +31,7 @@ Call = Callable[[str, Process, NodeId, Offer, float], Awaitable[Answer]]
 class Courier:
     """Set `wake` to make the next call at once. `on_answer` is awaited after each answer.
 
-    `rtt_s` is the argument of `PageSize.limit`.
+    `rtt_s` returns the round-trip time to a member, or 0 if its link supports only small pages.
     """
 
     _group: KeptGroup
@@ -44,6 +44,8 @@ class Courier:
     _on_answer: Callable[[KeptGroup], Awaitable[None]]
     wake: asyncio.Event = attrs.field(factory=asyncio.Event)
     _page_size: PageSize = attrs.field(factory=PageSize)
+    # For each stream, the last message in a large page that a replica has rejected.
+    _rejected_through: dict[Process, int] = attrs.field(factory=dict)
 
     async def run(self) -> None:
         """Call the group's replicas until canceled."""
@@ -77,7 +79,7 @@ class Courier:
         page: list[StoredBundle] = []
         size = 0
         count = 0
-        limit = self._page_size.limit(self._rtt_s(member), time.monotonic())
+        limit = self._page_limit(member, stream, seqs.lowest)
         async for stored in self._archive.read(stream, seqs):
             bundle = stored.bundle
             bundle_size = _size_of(stored)
@@ -94,12 +96,19 @@ class Courier:
                 page = []
                 size = 0
                 count = 0
-                limit = self._page_size.limit(self._rtt_s(member), time.monotonic())
+                limit = self._page_limit(member, stream, bundle.first)
             page.append(stored)
             size += bundle_size
             count += bundle.count
         if await self._send(target, member, page):
             group.on_offered(target, stream, (seqs.lowest, seqs.highest), time.monotonic())
+
+    def _page_limit(self, member: NodeId, stream: Process, first: int) -> int:
+        """Return the maximum size of a page that begins with this message."""
+        # A large message is resent from its first chunk, so pages must stay small until its end.
+        if first <= self._rejected_through.get(stream, 0):
+            return PAGE_BYTES
+        return self._page_size.limit(self._rtt_s(member), time.monotonic())
 
     async def _send(self, target: Process, member: NodeId, page: list[StoredBundle]) -> bool:
         """Make one call, and return whether the replica has taken the page."""
@@ -113,6 +122,7 @@ class Courier:
         )
         full_offer = attrs.evolve(offer, bundles=bundles)
         handler = group.ledger.handler
+        size = sum(map(_size_of, page))
         sent_at = time.monotonic()
         is_taken = False
         try:
@@ -120,13 +130,23 @@ class Courier:
             is_taken = answer.took_bundles
         finally:
             if page or offer.is_greeting:  # the path to a new target can be slower
-                size = sum(map(_size_of, page))
                 self._page_size.on_sent(size, sent_at, time.monotonic(), is_taken=is_taken)
         group.on_answer(offer, answer, time.monotonic())
         if page and not answer.took_bundles:
-            group.on_put_off((page[0].bundle.origin, page[0].bundle.epoch), time.monotonic())
+            last = page[-1].bundle
+            stream = (last.origin, last.epoch)
+            if len(page) > 1 and size > PAGE_BYTES:
+                self._note_rejection(stream, last.chunk_range[1] if last.is_chunk else last.last)
+            group.on_put_off(stream, time.monotonic())
         await self._on_answer(group)
         return answer.took_bundles
+
+    def _note_rejection(self, stream: Process, last: int) -> None:
+        pending = self._group.ledger.pending
+        self._rejected_through = {
+            each: seq for each, seq in self._rejected_through.items() if each in pending
+        }
+        self._rejected_through[stream] = last
 
 
 def _size_of(stored: StoredBundle) -> int:

@@ -43,3 +43,14 @@ async def test_large_page_does_not_overflow_a_small_backlog():
         shop = await recover(net, 100, 10_000, call_s=0.2)
         await asyncio.sleep(30)
         assert (shop.missing, shop.repeats, shop.is_ordered, +shop.losses) == ([], 0, True, {})
+
+
+@virtual
+async def test_message_that_exceeds_the_backlog_is_reported_and_does_not_block_later_ones():
+    config = PlumtreeConfig.lan(max_message_size=4 << 20, group_max_bytes=500_000)
+    async with cluster(1, config=config) as net:
+        shop = await recover(net, 1, 3_000_000)
+        await shop.publish(5)
+        await asyncio.sleep(30)
+        assert shop.missing == [1]
+        assert shop.losses["group_dropped_overflow"] == 1
