@@ -44,6 +44,11 @@ class Forwarder:
         """Whether there may be another page."""
         return self._is_searching or bool(self._queue)
 
+    @property
+    def is_sending_large_page(self) -> bool:
+        """Whether the page in flight can take several round trips."""
+        return len(self._page) > 1 and self._page_bytes > PAGE_BYTES
+
     def request(self, backlog: Backlog, peer: NodeId, arrived_by: float, now: float) -> None:
         """Begin to forward the parcels that had arrived by a given time."""
         if not self.is_busy and now > self._examined_since + REFORWARD_INTERVAL_S:

@@ -30,7 +30,7 @@ class Members(Protocol):
         """Return the highest minor wire version of a process, or 0 if it is unknown."""
 
     def rtt_s(self, member: NodeId) -> float:
-        """Return the round-trip time to a member, or 0 unless its link takes large pages."""
+        """Return the round-trip time to a member, or 0 if it supports only small pages."""
 
     def may_read(self, member: NodeId, topic: str) -> bool:
         """Whether the policy allows the member to read the topic."""

@@ -1,8 +1,8 @@
 """Chooses how many bytes of bundles go into one report or offer.
 
-One call is in flight at a time, and the receiver takes its page whole or not at all, which keeps
-the messages in order. Small pages would leave a long path idle, so there they grow to what the path
-delivers in a few round trips.
+One page is in flight at a time, and the receiver takes it whole or not at all, which keeps the
+messages in order. Small pages would leave a high-latency path idle, so on such a path they grow to
+what it delivers in a few round trips.
 """
 
 from math import inf
@@ -17,12 +17,12 @@ PAGE_BYTES = 40_000
 MAX_PAGE_BYTES = MAX_BUILTIN_BYTES - MAX_LEGACY_BUILTIN_BYTES
 # On a shorter path, small pages reach several MB/s, and do not delay the node's other traffic.
 LONG_PATH_RTT_S = 0.005
-# How long a page should take, since the next results wait behind it: a base and some round trips,
-# but at most half of the shortest timeout for a call with bundles.
+# A page should take TARGET_S plus TARGET_ROUND_TRIPS, because the next page, and a keeper's next
+# poll, wait for it. MAX_TARGET_S is half of the shortest timeout for a call with bundles.
 TARGET_S = 0.2
 TARGET_ROUND_TRIPS = 3
 MAX_TARGET_S = 1.5
-# After a large page has failed, pages stay small for this multiple of the time that it wasted.
+# After a large page fails, pages stay small for this multiple of the time that the attempt took.
 BACKOFF_RATIO = 3
 
 

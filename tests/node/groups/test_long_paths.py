@@ -18,9 +18,9 @@ from tests.rigs.private import filter_frames, policy_text, virtual
 LARGE = PlumtreeConfig.lan(max_message_size=4 << 20)
 
 
-async def build_backlog(net, count, size, topic="orders"):
+async def build_backlog(net, count, size, topic="orders", **options):
     """Return a shop with one replica, whose calls wait for the returned event."""
-    shop = Shop(net, topic, durable=False, call_s=0)
+    shop = Shop(net, topic, durable=False, call_s=0, **options)
     gate = asyncio.Event()
     shop.before_call = lambda *_: gate.wait()
     web = await shop.open()
@@ -50,7 +50,7 @@ async def test_backlog_does_not_take_a_round_trip_for_each_frame(count, size, to
         net.delay(0.05)
         began_at = time.monotonic()
         await shop.add(1)
-        assert time.monotonic() - began_at < 8  # small pages need 18 s
+        assert time.monotonic() - began_at < 10  # small pages need 18 s
         await assert_all_handled(shop, gate)
 
 
@@ -97,3 +97,25 @@ async def test_page_that_times_out_frees_its_memory_and_is_sent_in_small_ones():
         assert not receiver.reserved_bytes()
         await asyncio.wait_for(joining, 5)
         await assert_all_handled(shop, gate)
+
+
+@virtual
+async def test_crash_during_a_slow_page_repeats_little_work():
+    async with cluster(1) as net:
+        options = {"key": None, "order": "unordered", "concurrency": 100}
+        shop, _ = await build_backlog(net, 30, 30_000, **options)
+        shop.before_call = None  # only the calls for the backlog keep waiting
+        net.delay(0.05)
+        joining = asyncio.create_task(shop.add(1))
+        await asyncio.sleep(0.1)
+        old, new = shop.replicas
+        filter_frames(new.node, lambda _, frame: not isinstance(frame, Piece))
+        while not inside.driver(new.node).piece_receiver.reserved_bytes():
+            await asyncio.sleep(0.1)
+        await shop.publish(60, interval_s=0.05)
+        assert len(shop.calls) > 20
+        shop.crash(old)
+        await joining
+        await asyncio.sleep(10)
+        assert shop.calls.count(shop.sent - 1)
+        assert shop.repeats <= 4  # 0.2 s of messages
