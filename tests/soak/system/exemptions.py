@@ -602,8 +602,23 @@ def keeper_was_late(history, done, overtaker):
             began_work_at = min(began_work_at, overtaker.started_at)
         # A keeper offers a large message only once it has published all of it.
         is_unsent = sent.size >= LARGE_BYTES[0] and blackout.ended_at < sent.accepted_at
-        if is_unsent or keepers.is_late(history, sent, began_work_at):
+        is_slow = _is_slow_to_offer(history, sent, overtaker)
+        if is_unsent or is_slow or keepers.is_late(history, sent, began_work_at):
             yield blackout
+
+
+def _is_slow_to_offer(history, sent, overtaker):
+    """Whether a keeper can have needed longer than replicas hold up other publishers for it."""
+    if sent.publisher.name == overtaker.sent.publisher.name:
+        return False
+    since = overtaker.process.started_at
+    return any(
+        (each.size >= LARGE_BYTES[0] or "bandwidth" in history.plan)
+        and each.publisher.name == sent.publisher.name
+        and each.began_at <= min(sent.began_at, since)
+        and any(since < call.started_at for call in history.calls_of(GROUP, each))
+        for each in history.sent
+    )
 
 
 @excuses("overtaken")
