@@ -76,7 +76,14 @@ def test_graceful_plans_have_every_routine_feature_and_no_fault():
     assert {name for plan in plans for name in plan.features} == FEATURES.keys() - set(FAULTS)
 
 
-@pytest.mark.parametrize("arguments", [["--with", "crashes"], ["poison"]])
+def test_graceful_plan_with_restarts_never_stops_all_replicas():
+    plans = [make_plan(seed, ["durable", "restarts"], is_graceful=True) for seed in range(20)]
+    assert not any("all_stop" in plan for plan in plans)
+
+
+@pytest.mark.parametrize(
+    "arguments", [["--with", "crashes"], ["poison"], ["--with", "all_stop", "--with", "drain"]]
+)
 def test_graceful_cannot_be_combined_with_faults(arguments, capsys):
     with pytest.raises(SystemExit):
         main(["--graceful", *arguments])

@@ -14,7 +14,7 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
 from tests.soak.system import exemptions, idle
-from tests.soak.system.plan import FAULTS, FEATURES, make_plan, with_needs
+from tests.soak.system.plan import FAULTS, FEATURES, KEEPER_RESTARTS, make_plan, with_needs
 from tests.soak.system.run import run
 from tests.soak.system.scenarios import SCENARIOS
 
@@ -48,8 +48,11 @@ def parse_arguments(arguments):
     options = parser.parse_args(arguments)
     if options.graceful and options.scenario:
         parser.error("--graceful selects random plans, so it cannot be used with a scenario")
-    if options.graceful and (faults := with_needs(options.forced).intersection(FAULTS)):
+    forced = with_needs(options.forced)
+    if options.graceful and (faults := forced.intersection(FAULTS)):
         parser.error(f"--graceful excludes {', '.join(sorted(faults))}")
+    if options.graceful and "all_stop" in forced and forced.intersection(KEEPER_RESTARTS):
+        parser.error("--graceful excludes restarts of keepers together with all_stop")
     return options
 
 

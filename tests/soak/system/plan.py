@@ -131,6 +131,8 @@ FAULTS = (
     *("dead_letters", "scale_to_zero", "all_crash", "keeper_faults", "expiry"),
     *("policies", "own_policies", "new_readers", "sites", "star"),
 )
+# These break it together with "all_stop": a keeper must keep running while no replica does.
+KEEPER_RESTARTS = ("restarts", "drain")
 
 
 @attrs.frozen
@@ -238,11 +240,12 @@ def select_features(seed, forced=(), without=()):
 
 
 def select_graceful_features(seed, forced=(), without=()):
-    features = select_features(seed, forced, [*without, *FAULTS])
-    # A keeper of each job must keep running while no replica does.
-    if "all_stop" in features:
-        return select_features(seed, forced, [*without, *FAULTS, "restarts", "drain"])
-    return features
+    without = [*without, *FAULTS]
+    if with_needs(forced).intersection(KEEPER_RESTARTS):
+        without.append("all_stop")
+    elif "all_stop" in select_features(seed, forced, without):
+        without += KEEPER_RESTARTS
+    return select_features(seed, forced, without)
 
 
 def make_plan(seed, forced=(), without=(), *, is_graceful=False):
