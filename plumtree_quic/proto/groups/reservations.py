@@ -1,9 +1,9 @@
-"""Keeps other publishers' messages from overtaking one that is held up for a routine reason.
+"""Keeps other publishers' messages from overtaking one that is briefly held back.
 
 FIFO order holds back the first messages of a process while it looks for earlier ones, and a keeper
 sets a barrier whenever it turns to a replica. Meanwhile, each of these messages reserves its key:
 later messages with that key wait outside the schedule, and then enter it in publishing order.
-A reservation expires, because the same wait lasts much longer if a message is lost.
+Reservations expire, so that one publisher's lost message cannot delay the others for long.
 """
 
 import heapq
@@ -35,15 +35,11 @@ class Reservations:
     """Call `update` periodically, and whenever a waiting message may have been released."""
 
     active: dict[MemberKey, _Reservation] = attrs.field(factory=dict)
-    # When each message was parked, as of the preceding `update`.
-    _parked: dict[Entry, float] = attrs.field(factory=dict)
-    _parked_keys: set[bytes] = attrs.field(factory=set)
+    # The number of messages that wait for a reserved key.
+    parked_count: int = 0
+    # By key, each waiting message and the time of the last `update` before it was parked.
+    _parked: dict[bytes, dict[Entry, float]] = attrs.field(factory=dict)
     _updated_at: float = 0.0
-
-    @property
-    def parked_count(self) -> int:
-        """The number of messages that wait for a reserved key."""
-        return len(self._parked)
 
     @property
     def positions(self) -> Positions:
@@ -63,19 +59,19 @@ class Reservations:
         return self._park(entry, self._updated_at)
 
     def _park(self, entry: Entry, since: float) -> bool:
-        must_wait = entry.key in self._parked_keys or any(
-            entry.key in each.keys and each.keys[entry.key] <= entry.sent_at
-            for each in self.active.values()
-        )
+        must_wait = entry.key in self._parked or self._is_reserved(entry.key, entry.sent_at)
         if must_wait:
-            self._parked[entry] = since
-            self._parked_keys.add(entry.key)
+            self._parked.setdefault(entry.key, {})[entry] = since
+            self.parked_count += 1
         return must_wait
+
+    def _is_reserved(self, key: bytes, sent_at: int) -> bool:
+        return any(key in each.keys and each.keys[key] <= sent_at for each in self.active.values())
 
     def clear_parked(self) -> None:
         """Forget the waiting messages, because all messages are assigned again."""
-        self._parked = {}
-        self._parked_keys.clear()
+        self._parked.clear()
+        self.parked_count = 0
 
     def update(self, is_waiting: Callable[[Process, int], bool], now: float) -> list[Entry]:
         """End reservations, and return the messages that may start, in order."""
@@ -87,15 +83,20 @@ class Reservations:
         ]
         if not ended:
             return []
-        for origin in ended:
-            del self.active[origin]
-        parked = self._parked
-        self.clear_parked()
+        keys = dict.fromkeys(key for origin in ended for key in self.active.pop(origin).keys)
+        # Overlapping reservations must not keep a message waiting indefinitely.
+        cutoff = now - MAX_RESERVATION_S
+        candidates: dict[Entry, float] = {}
+        for key in keys:
+            if (parked := self._parked.get(key)) is None:
+                continue
+            earliest = min(map(attrgetter("sent_at"), parked))
+            if min(parked.values()) < cutoff or not self._is_reserved(key, earliest):
+                candidates.update(self._parked.pop(key))
+        self.parked_count -= len(candidates)
         released = []
-        for entry in in_publishing_order(parked):
-            # Publishers that take turns must not keep a message waiting.
-            is_overdue = now > parked[entry] + MAX_RESERVATION_S
-            if is_overdue or not self._park(entry, parked[entry]):
+        for entry in in_publishing_order(candidates):
+            if candidates[entry] < cutoff or not self._park(entry, candidates[entry]):
                 released.append(entry)
         return released
 

@@ -3,7 +3,7 @@
 import pytest
 
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.proto.groups import assigner
+from plumtree_quic.proto.groups import assigner, reservations
 from plumtree_quic.proto.groups.backlog import Declined
 from plumtree_quic.proto.groups.barriers import FRESH_S, Barriers
 from plumtree_quic.proto.groups.replica import MAX_RECOVERY_S, RECOVERY_S, Replica
@@ -175,3 +175,20 @@ def test_keeper_lifts_its_barrier_that_a_departed_replica_passed_on(monkeypatch,
     assert run(replica, 2.0) == []
     replica.set_barriers(API, (), 2.0)
     assert run(replica, 2.0) == started
+
+
+def test_end_of_a_reservation_does_not_sort_the_messages_that_still_wait(monkeypatch):
+    replica = replica_at(1)
+    held = [job(1, (bytes([number]) * 16, 1)) for number in range(20)]
+    for each in held:
+        replica.reserve_keys(each, 1.0, 1.0)
+    replica.receive(parcel(1, 100, stream=OTHER, key=b"key", sent_at=2), 1.0)
+    sizes = []
+    sort = reservations.in_publishing_order
+    monkeypatch.setattr(
+        reservations, "in_publishing_order", lambda each: sizes.append(len(each)) or sort(each)
+    )
+    for each in held:
+        replica.receive(each, 1.5)
+    assert sum(sizes) <= 120  # each message once
+    assert work_off(replica, 1.5) == [1] * 20 + list(range(1, 101))
