@@ -41,6 +41,8 @@ class Undelivered:
     # When the oldest message that `suspend` has discarded arrived.
     _since: float = inf
     _suspended_count: int = 0
+    # Peers will not resend what these hold back, even if their gaps are repaired after the leave.
+    _not_handed_over: list[OrderedSubscription] = attrs.field(factory=list)
 
     def suspend(self, subscription: AnySubscription) -> int:
         """Discard what a subscription holds back. Return the offset at which it should resume."""
@@ -56,7 +58,7 @@ class Undelivered:
     def _can_resume(self, subscription: OrderedSubscription) -> bool:
         """Whether a subscription holds back messages, but only for others that are on their way."""
         held = held_ranges(subscription)
-        if _is_feed(subscription) or not held:
+        if _is_feed(subscription) or not held or subscription in self._not_handed_over:
             return False
         now = time.monotonic()
         arrivals: dict[MemberKey, float] = {}
@@ -70,15 +72,20 @@ class Undelivered:
             for origin, arrived_at in arrivals.items()
         )
 
-    def oldest_arrival(self) -> float:
-        """Return since when a message has been undelivered for any subscription, or inf."""
+    def hand_over(self) -> float:
+        """Choose the messages that peers must resend. Return when the oldest arrived, or inf."""
         delivery = self._delivery
         if not (list(delivery.subscriptions) or delivery.has_on_deliver):
             return self._since
-        ordered = filter(self._can_resume, delivery.subscriptions.ordered())
-        held = [each.arrived_at for subscription in ordered for each in held_ranges(subscription)]
+        held_since: list[float] = []
+        for subscription in delivery.subscriptions.ordered():
+            held = held_ranges(subscription)
+            if self._can_resume(subscription):
+                held_since += [each.arrived_at for each in held]
+            elif held:
+                self._not_handed_over.append(subscription)
         keyless_since = delivery.key_client.oldest_wait_started_at()
-        return min(self._since, delivery.unread_since(), keyless_since, *held)
+        return min(self._since, delivery.unread_since(), keyless_since, *held_since)
 
     def is_group_waiting(self) -> bool:
         """Whether a group waits for a key. Its replica may have no next process."""

@@ -4,13 +4,22 @@ import asyncio
 
 import pytest
 
-from plumtree_quic import testing
+from plumtree_quic import Gap, testing
+from plumtree_quic.driver.streams import Streams
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages.broadcast import Chunk, Gossip, Repair
+from plumtree_quic.node.undelivered import HOLD_GRACE_S
 from plumtree_quic.testing import run_in_virtual_time
-from tests.node.pubsub.test_missing_keys import CONFIG, LARGE, POLICY, start, withhold_key
+from tests.node.pubsub import test_graceful
+from tests.node.pubsub.test_missing_keys import (
+    CONFIG,
+    LARGE,
+    POLICY,
+    start,
+    withhold_key,
+)
 from tests.node.pubsub.test_repeated_outages import leave, publish, start_service
-from tests.rigs.private import filter_frames
+from tests.rigs.private import filter_frames, virtual
 
 
 @pytest.mark.parametrize("is_seed", [False, True])
@@ -149,3 +158,22 @@ def test_fifo_subscriber_repeats_everything_after_the_first_repeated_message():
 
     run_in_virtual_time(restart_twice())
     assert runs == [[], [b"old", b"new"], [b"old", b"new"]]
+
+
+@virtual
+async def test_iterator_reports_an_overdue_gap_whose_repair_resumes_after_the_leave(monkeypatch):
+    async with testing.cluster(2, config=test_graceful.CONFIG) as net:
+        reader = await test_graceful.Reader(net, is_iterator=True).start(settle_s=3)
+        withhold_message(reader.node, net[0], 2)
+        for payload in (b"1", b"2", b"3"):
+            await net[0].broadcast(payload, "news")
+            await asyncio.sleep(0.1)
+        await asyncio.sleep(HOLD_GRACE_S + 1)
+        with monkeypatch.context() as patch:
+            patch.setattr(Streams, "expects_more", lambda *_: False)
+            await reader.node.leave()
+            patch.setattr(Streams, "expects_more", lambda *_: True)  # a peer offers the message
+            await reader.node.shutdown()
+        await reader.start(settle_s=test_graceful.SETTLE_S)
+        assert reader.received == [b"1", b"3"]
+        assert [(gap.first, gap.last) for gap in reader.alarms if type(gap) is Gap] == [(2, 2)]
