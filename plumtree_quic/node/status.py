@@ -148,7 +148,7 @@ class NodeStatus:
                 self._lagging_behind.add(origin, now)
 
     def _note_own_restart(self, now: float) -> None:
-        """A node that has restarted fills its own vacancy, which only its peers have seen."""
+        """Record that this node replaces its own earlier process, and not another instance."""
         if (epoch := self._driver_status.previous_epoch) is not None:
             self._replacements.on_restarted(self._driver_status.node_id, _start_time(epoch, now))
 

@@ -75,7 +75,7 @@ class Replacements:
         return filled
 
     def on_restarted(self, node_id: NodeId, predecessor_started_at: float) -> None:
-        """Record that a member succeeds an earlier process of its own, and so is no newcomer."""
+        """Record that a member has restarted under its old name, so it is not a new instance."""
         if member := self._live.get(node_id):
             member.spare_since = min(member.spare_since, predecessor_started_at)
 

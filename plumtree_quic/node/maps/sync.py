@@ -187,7 +187,7 @@ class MapSync:
     async def _ask_until(
         self, is_complete: Callable[[], bool], planner: Planner, writers: list[NodeId]
     ) -> bool:
-        """Ask the writers in turn, but dial past unreachable ones. Return `is_complete()`."""
+        """Ask the writers in turn, without waiting on unreachable ones. Return `is_complete()`."""
         calls: list[asyncio.Task[None]] = []
         try:
             for writer in writers:

@@ -1,7 +1,7 @@
 """Checkpoints: the messages that a node without a store had delivered when it left.
 
-Peers estimate what a stopped node has missed from when messages reached *them* (restart.py). That
-is too much if they were catching up themselves, or had reason to think that the node was behind.
+Peers estimate what a stopped node has missed from their own arrival times (restart.py). They
+overestimate if they were catching up themselves, or had reason to think that the node was behind.
 So a leaving node tells its neighbors what it has delivered. They return the list to its next
 process, and pass it on to the members that join meanwhile.
 
