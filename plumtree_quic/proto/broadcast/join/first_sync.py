@@ -41,14 +41,31 @@ class FirstSync:
     _joiner_pages: dict[NodeId, list[Digest]] = attrs.field(factory=dict)
     _member_wait_deadline: float = inf
     _peer_epochs: dict[NodeId, int] = attrs.field(factory=dict)
+    # The other links that came up before this node was admitted. A peer that connects later may
+    # have messages that were published since, which the baseline must not include.
+    _spare_sources: list[NodeId] = attrs.field(factory=list)
 
-    def link_up(self, peer: NodeId, epoch: int, now: float) -> bool:
-        """Return whether to request the baseline on this new link."""
+    def link_up(self, peer: NodeId, epoch: int, now: float, *, joined: bool) -> bool:
+        """Return whether to request the baseline on this new link. See `link_down` for `joined`."""
         self._peer_epochs.setdefault(peer, epoch)
         if self._awaited_peer is not None or peer in self._joiner_pages:
+            if not joined:
+                self._spare_sources.append(peer)
             return False
         self._select_source(peer, now)
         return True
+
+    def replace_source(self, lost_peer: NodeId, now: float) -> NodeId | None:
+        """Handle a closed link. If it was the source's, return another peer to ask, if any."""
+        self._spare_sources = [
+            peer
+            for peer in self._spare_sources
+            if peer != lost_peer and peer not in self._joiner_pages
+        ]
+        if lost_peer != self._awaited_peer or not self._spare_sources:
+            return None
+        self._select_source(self._spare_sources[0], now)
+        return self.source
 
     def link_down(self, peer: NodeId, *, joined: bool) -> bool:
         """Return whether losing this link ends the first sync.
@@ -117,6 +134,7 @@ class FirstSync:
         joiners = self._joiner_pages
         self._joiner_pages = {}
         self._peer_epochs = {}
+        self._spare_sources = []
         buffered = self._buffered_pages
         self._buffered_pages = []
         fallback_pages: list[Digest] = []

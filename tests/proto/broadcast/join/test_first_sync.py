@@ -221,6 +221,17 @@ def test_reply_to_another_joiner_has_the_join_flag():
     assert [each.is_joining for each in replies if isinstance(each, DigestHashes)] == [True]
 
 
+@pytest.mark.parametrize(("joined", "requested"), [(False, []), (True, [(P[1], ((1, 3),), False)])])
+def test_peer_from_before_the_admission_replaces_a_source_that_leaves(joined, requested):
+    me = core(config=LAN)
+    me.link_up(P[0], 0.0, joined=False)
+    me.link_up(P[1], 0.01, joined=joined)
+    (hashes,) = [e.message for e in me.link_down(P[0], 0.1) if isinstance(e, Send)]
+    assert hashes.is_joining != joined
+    assert grafts(me.receive(P[1], digest(("o", 1, ((1, 3),))), 0.2)) == requested
+    assert me.baseline.is_set
+
+
 def test_unfinished_first_digest_times_out():
     me = core(config=LAN)
     me.link_up(P[0], 0.0)
