@@ -63,6 +63,12 @@ class Streams:
             return seq - 1
         return self._driver.core.broadcasts.streams.seen_through(origin, epoch, seq)
 
+    def age_of(self, stream: StreamKey, seq: int) -> float:
+        """Return how many seconds ago a message arrived, or 0 if it is no longer cached."""
+        known = self._driver.core.broadcasts.streams.by_key.get(stream)
+        cached = None if known is None else known.cached.find(seq)
+        return 0.0 if cached is None else self._driver.loop.time() - cached.received_at
+
     def last_seen(self) -> dict[StreamKey, int]:
         """Return the highest sequence number seen in each known stream, or 0 if there is none."""
         streams = self._driver.core.broadcasts.streams.by_key

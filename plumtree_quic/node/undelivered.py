@@ -17,7 +17,6 @@ from plumtree_quic.node.pubsub.subscription import (
     OrderedSubscription,
     Subscription,
     discard_held,
-    held_ranges,
 )
 
 # Reordering and a publisher's restart can hold a message back for this long with nothing missing.
@@ -49,15 +48,16 @@ class Undelivered:
         delivery = self._delivery
         offsets = [delivery.next_offset_of(subscription), *delivery.keyless_offsets(subscription)]
         if isinstance(subscription, OrderedSubscription) and self._can_resume(subscription):
-            for held in discard_held(subscription):
+            for held in delivery.held_by(subscription):
                 self._since = min(self._since, held.arrived_at)
                 offsets.append(held.offset)
+            discard_held(subscription)
             self._suspended_count += 1
         return min(filter(None, offsets))
 
     def _can_resume(self, subscription: OrderedSubscription) -> bool:
         """Whether a subscription holds back messages, but only for others that are on their way."""
-        held = held_ranges(subscription)
+        held = self._delivery.held_by(subscription)
         if _is_feed(subscription) or not held or subscription in self._not_handed_over:
             return False
         now = time.monotonic()
@@ -79,7 +79,7 @@ class Undelivered:
             return self._since
         held_since: list[float] = []
         for subscription in delivery.subscriptions.ordered():
-            held = held_ranges(subscription)
+            held = delivery.held_by(subscription)
             if self._can_resume(subscription):
                 held_since += [each.arrived_at for each in held]
             elif held:

@@ -9,17 +9,20 @@ from plumtree_quic.driver.streams import Streams
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages.broadcast import Chunk, Gossip, Repair
 from plumtree_quic.node.undelivered import HOLD_GRACE_S
+from plumtree_quic.proto.core import Core
 from plumtree_quic.testing import run_in_virtual_time
 from tests.node.pubsub import test_graceful
 from tests.node.pubsub.test_missing_keys import (
     CONFIG,
     LARGE,
     POLICY,
+    small_and_large,
     start,
     withhold_key,
 )
 from tests.node.pubsub.test_repeated_outages import leave, publish, start_service
-from tests.rigs.private import filter_frames, virtual
+from tests.rigs import inside
+from tests.rigs.private import drop_keys, filter_frames, virtual
 
 
 @pytest.mark.parametrize("is_seed", [False, True])
@@ -158,6 +161,28 @@ def test_fifo_subscriber_repeats_everything_after_the_first_repeated_message():
 
     run_in_virtual_time(restart_twice())
     assert runs == [[], [b"old", b"new"], [b"old", b"new"]]
+
+
+@small_and_large
+@test_graceful.readers
+@virtual
+async def test_message_held_back_after_a_wait_for_its_key_is_not_skipped(
+    payload, is_iterator, monkeypatch
+):
+    async with testing.cluster(2, config=test_graceful.CONFIG, policy=test_graceful.POLICY) as net:
+        reader = await test_graceful.Reader(net, is_iterator=is_iterator).start(settle_s=3)
+        with monkeypatch.context() as patch:
+            patch.setattr(Core, "expects_earlier", lambda *_: True)  # as soon after a start
+            allow_keys = drop_keys(reader.node)
+            await net[0].broadcast(payload, "pay.eu")
+            await asyncio.sleep(1)
+            allow_keys()
+            await asyncio.sleep(3)
+            assert not inside.driver(reader.node).key_client.waiting
+            await reader.leave()
+        assert reader.received == []
+        await reader.start(settle_s=test_graceful.SETTLE_S)
+        assert (reader.received, reader.alarms) == ([payload], [])
 
 
 @virtual
