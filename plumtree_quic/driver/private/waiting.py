@@ -51,9 +51,12 @@ class WaitingBundles:
         """When `expire` must next be called."""
         return next((waiting.deadline for waiting in self._bundles.values()), inf)
 
-    def origins(self) -> set[NodeId]:
-        """Return the origins of the waiting bundles."""
-        return {waiting.origin for waiting in self._bundles.values()}
+    def origins(self) -> dict[NodeId, float]:
+        """Return the origins of the waiting bundles, each with its earliest deadline."""
+        deadlines: dict[NodeId, float] = {}
+        for waiting in self._bundles.values():
+            deadlines.setdefault(waiting.origin, waiting.deadline)
+        return deadlines
 
     def get(self, bundle: Bundle) -> WaitingBundle | None:
         """Return a bundle's entry, or None if it is not waiting."""

@@ -71,3 +71,19 @@ async def test_long_wait_for_one_publisher_repeats_nothing_of_another(is_iterato
         await asyncio.sleep(SETTLE_S)
         assert Counter(reader.received) == Counter([b"early", b"4.20", "large", b"small"])
         assert reader.alarms == []
+
+
+@readers
+@virtual
+async def test_each_publisher_is_repeated_only_from_its_own_wait_for_a_key(is_iterator):
+    async with cluster(2, config=CONFIG, policy=POLICY) as net:
+        reader = await Reader(net, is_iterator=is_iterator).start(settle_s=3)
+        drop_keys(reader.node)
+        await net[0].broadcast(b"4.20", "pay.eu")
+        await asyncio.sleep(1)
+        await net[1].broadcast(b"early", "news")
+        await asyncio.sleep(2)
+        await net[1].broadcast(b"9.99", "pay.eu")
+        await reader.leave()
+        await reader.start(settle_s=SETTLE_S)
+        assert (sorted(reader.received), reader.alarms) == ([b"4.20", b"9.99", b"early"], [])

@@ -501,6 +501,16 @@ def stopped_before_catching_up(history, first, second):
 
 
 @excuses("duplicate")
+def join_was_cut_off(history, first, second):
+    """The first peer never answered. No other is trusted, so the node can skip nothing."""
+    process = second.process
+    if not history.plan.has_store(process.name):
+        for partition in events.partitions_of(history, [process]):
+            if process.started_at < partition.began_at < process.ready_at:
+                yield partition
+
+
+@excuses("duplicate")
 def relayed_by_a_node_catching_up(history, first, second):
     """Without a checkpoint, what another node fetches after an outage looks like delayed gossip."""
     processes = _between(history, first, second)
