@@ -7,6 +7,7 @@ import pytest
 
 from plumtree_quic import PlumtreeConfig
 from plumtree_quic.messages.broadcast import Repair
+from plumtree_quic.proto.core import Core
 from plumtree_quic.testing import cluster
 from tests.rigs.durable import KEYS, Shop
 from tests.rigs.private import filter_frames, virtual
@@ -52,6 +53,23 @@ async def test_restarted_publisher_is_not_overtaken():
         await shop.open(store=None)
         await shop.add(2)
         await take_turns(shop, [await restart_publisher(shop), net[0]], 4)
+        await assert_ordered(shop)
+
+
+@virtual
+async def test_messages_that_outwait_their_reservation_regain_their_place_in_a_backlog(monkeypatch):
+    async with cluster(1, config=CONFIG) as net:
+        shop = Shop(net, durable=False)
+        await shop.open(store=None)
+        (worker,) = await shop.add(1)
+        worker.gate.clear()
+        await take_turns(shop, [net[0]], 2)
+        with monkeypatch.context() as patch:
+            patch.setattr(Core, "expects_earlier", lambda *_: True)  # as while links keep changing
+            await take_turns(shop, [shop.web, net[0]], 4)
+            await asyncio.sleep(15)
+        await asyncio.sleep(1)
+        worker.gate.set()
         await assert_ordered(shop)
 
 
