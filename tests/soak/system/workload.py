@@ -146,19 +146,25 @@ class Workload:
         """Record the sequence numbers that are not those of `publish`."""
         signer = inside.driver(node).signer
         build = signer.build_bundle
-        began_at = {}  # a large message gets the numbers of all its chunks at once
+        chunks = {}
+
+        def record(bundle, seq, topic, size=0):
+            sent = Sent(-1, process, topic, "", self._now(), self._now(), size=size)
+            sent.id = MessageId(node.id, bundle.epoch, seq)
+            self._history.unnumbered.append(sent)
+            return sent
 
         def build_bundle(*arguments, **options):
             bundle = build(*arguments, **options)
-            is_chunk = bundle.chunk_count > 1
-            now = self._now()
-            since = began_at.setdefault(bundle.chunk_range[0], now) if is_chunk else now
             for seq, topic in enumerate(wire.topics_of(bundle), bundle.first):
-                if is_chunk or not topic.startswith(("orders.", "news", "results")):
-                    sent = Sent(-1, process, topic, "", since, now)
-                    sent.size = LARGE_BYTES[0] if is_chunk else 0
-                    sent.id = MessageId(node.id, bundle.epoch, seq)
-                    self._history.unnumbered.append(sent)
+                if bundle.chunk_count > 1:
+                    # The first chunk announces the numbers of all, even if the rest is never sent.
+                    for each in range(seq, bundle.chunk_range[1] + 1):
+                        if each not in chunks:
+                            chunks[each] = record(bundle, each, topic, LARGE_BYTES[0])
+                        chunks[each].accepted_at = self._now()
+                elif not topic.startswith(("orders.", "news", "results")):
+                    record(bundle, seq, topic)
             return bundle
 
         signer.build_bundle = build_bundle
