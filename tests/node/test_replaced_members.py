@@ -80,6 +80,21 @@ async def test_partition_between_instances_is_reported_even_during_a_rolling_upd
             assert missing(nodes[0]) == 2
 
 
+@pytest.mark.parametrize("name", ["0-first", "z-last"], ids=["initiates", "replies"])
+@virtual
+async def test_member_that_left_behind_a_partition_is_not_missing_once_that_heals(name):
+    async with cluster(1) as net:
+        observer, leaver = await start(net, name, "api")
+        await net.converged()
+        with net.partition(observer):
+            await leaver.leave()
+            await leaver.shutdown()
+            await asyncio.sleep(DETECTED_S)
+            assert missing(observer) == 2
+        await asyncio.sleep(DETECTED_S)
+        assert (missing(observer), observer.health().reasons) == (0, ())
+
+
 @virtual
 async def test_last_member_is_healthy_after_a_replacement_has_left():
     async with cluster(1) as net:

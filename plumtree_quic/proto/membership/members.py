@@ -162,9 +162,11 @@ class MemberTable:
 
     def known_count(self) -> int:
         """Return the number of alive, suspect and dead members, including this node."""
-        return self._live_count + sum(
-            self._members[key].reported_state is _DEAD for key in self._tombstones
-        )
+        return self._live_count + len(self.dead_keys())
+
+    def dead_keys(self) -> list[MemberKey]:
+        """Return the keys of the members that have been reported as dead."""
+        return [key for key in self._tombstones if self._members[key].reported_state is _DEAD]
 
     def state_of(self, key: MemberKey) -> MemberState | None:
         """Return the member's state, or None if it is unknown."""

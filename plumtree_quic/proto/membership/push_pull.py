@@ -146,13 +146,23 @@ class PushPull:
     ) -> Effect:
         exchange.start_at = inf
         self._last_started_at = now
-        hashes = self._table.bucket_hashes()
+        hashes = self._doubt_deaths(self._table.bucket_hashes(), exchange)
         if needs_reply:
             # Force a mismatch. Equal hashes get no reply, and a join cannot finish without one.
             # A joining node also needs the tombstones, which no hash covers.
             blank = bytes(len(hashes) if self._fetcher.is_joining else HASH_BYTES)
             hashes = blank + hashes[len(blank) :]
         return Send(peer, BucketHashes(hashes))
+
+    def _doubt_deaths(self, hashes: bytes, exchange: _Exchange) -> bytes:
+        """Make the buckets of dead members differ, in the first exchange on a link.
+
+        No hash covers them, but the peer may have seen them leave, on its side of a partition.
+        """
+        blanked = bytearray(hashes)
+        for key in () if exchange.is_done else self._table.dead_keys():
+            blanked[key[0] * HASH_BYTES : (key[0] + 1) * HASH_BYTES] = bytes(HASH_BYTES)
+        return bytes(blanked)
 
     def advance(self, now: float) -> list[Effect]:
         """Start the exchanges that are due."""
@@ -182,7 +192,7 @@ class PushPull:
             return []
         exchange.replied_at = now
         exchange.start_at = inf
-        differing_buckets = self._table.differing_buckets(hashes)
+        differing_buckets = self._table.differing_buckets(self._doubt_deaths(hashes, exchange))
         # If nothing differs, no entries will follow.
         exchange.is_done = exchange.is_done or not differing_buckets
         return self._send_entries(peer, differing_buckets, wants_reply=True)
