@@ -449,17 +449,18 @@ def test_returning_relay_causes_a_gap_only_after_a_crash(is_graceful, cut_off_at
 @pytest.mark.parametrize(
     ("is_graceful", "cut_off", "violated"),
     [
-        (False, ("api-2", 2.0), []),
-        (True, ("api-2", 2.0), ["no duplicates"]),
-        (True, ("reader-1", 15.5), []),
-        (True, ("reader-1", 16.5), ["no duplicates"]),
+        (False, ("api-2", 2.0, 10.0), []),
+        (True, ("api-2", 2.0, 10.0), ["no duplicates"]),
+        (True, ("api-2", 2.0, 14.0), []),
+        (True, ("reader-1", 15.5, 30.0), []),
+        (True, ("reader-1", 16.5, 30.0), ["no duplicates"]),
     ],
 )
 def test_old_message_returns_only_if_a_fault_cost_the_checkpoint(is_graceful, cut_off, violated):
     story = Story("", "reader-1")
     sent = story.publish(1.0)
     story.call("reader-1", sent, 1.0)
-    story.partition(*cut_off, 30.0)
+    story.partition(*cut_off)
     restarted = story.end("reader-1", 12.0, is_graceful=is_graceful, back_at=15.0)
     restarted.ready_at = 16.0
     story.history.add_call(Call(sent, restarted, 31.0, 31.0, "ok"))

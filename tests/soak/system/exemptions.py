@@ -512,12 +512,18 @@ def join_was_cut_off(history, first, second):
 
 @excuses("duplicate")
 def relayed_by_a_node_catching_up(history, first, second):
-    """Without a checkpoint, what another node fetches after an outage looks like delayed gossip."""
-    processes = _between(history, first, second)
-    faults = [fault for each in processes for fault in _faults_at_end(history, each)]
+    """Without a checkpoint, what another node fetches after an outage looks like delayed gossip.
+
+    The next process trusts only its first peer for the checkpoint, which may have missed it.
+    """
+    others = [each for each in history.processes if each.name != first.process.name]
+    faults = []
+    for process in _between(history, first, second):
+        faults += _faults_at_end(history, process)
+        cut_off = events.partitions_of(history, others)
+        faults += [each for each in cut_off if each.overlaps(process.stopping_at, process.ended_at)]
     if not faults or history.plan.has_store(first.process.name):
         return
-    others = [each for each in history.processes if each.name != first.process.name]
     outages = events.partitions_of(history, others)
     for name in sorted({each.name for each in others}):
         outages += events.downtimes_of(history, [each for each in others if each.name == name])
