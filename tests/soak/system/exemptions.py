@@ -621,6 +621,10 @@ def keeper_was_late(history, done, overtaker):
         is_slow = _is_slow_to_offer(history, sent, overtaker)
         if is_unsent or is_slow or keepers.is_late(history, sent, began_work_at):
             yield blackout
+        # A replica that restarts under its old name can still find the job in a peer's cache.
+        is_abandoned = blackout.began_at < sent.publisher.ended_at < began_work_at
+        if is_abandoned and "stores" not in history.plan and "keeper" not in history.plan:
+            yield Event("no keeper", [sent.publisher.name], sent.publisher.ended_at, began_work_at)
 
 
 def _is_slow_to_offer(history, sent, overtaker):
