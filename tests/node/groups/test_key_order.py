@@ -65,7 +65,7 @@ async def test_messages_that_outwait_their_reservation_regain_their_place_in_a_b
         worker.gate.clear()
         await take_turns(shop, [net[0]], 2)
         with monkeypatch.context() as patch:
-            patch.setattr(Core, "expects_earlier", lambda *_: True)  # as while links keep changing
+            patch.setattr(Core, "expects_earlier", lambda *_: True)  # as while a repair is slow
             await take_turns(shop, [shop.web, net[0]], 4)
             await asyncio.sleep(15)
         await asyncio.sleep(1)

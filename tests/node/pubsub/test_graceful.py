@@ -8,6 +8,7 @@ import pytest
 
 from plumtree_quic import Delegate, Gap, MemoryStore, NodeClosed, NodeId, PlumtreeConfig, wire
 from plumtree_quic.node.pubsub.bookmark import set_bookmark
+from plumtree_quic.proto.core import Core
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
@@ -73,6 +74,20 @@ async def publish_large_then_small(publisher, topic="news"):
     await asyncio.sleep(0.15)
     assert not sending.done()
     return sending
+
+
+@readers
+@virtual
+async def test_new_links_do_not_prolong_the_search_for_earlier_processes(is_iterator, monkeypatch):
+    async with cluster(2, config=CONFIG) as net:
+        reader = await Reader(net, is_iterator=is_iterator).start(settle_s=2)
+        monkeypatch.setattr(Core, "_has_heard_all_neighbors", lambda *_: False)
+        await net[0].broadcast(b"first", "news")
+        for number in range(3):
+            assert reader.received == []
+            await net.node(f"joiner-{number}").start()
+            await asyncio.sleep(2)
+        assert (reader.received, reader.alarms) == ([b"first"], [])
 
 
 @readers

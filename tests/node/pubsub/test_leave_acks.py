@@ -44,7 +44,7 @@ async def test_long_wait_for_an_earlier_process_is_passed_on(is_iterator, monkey
     async with cluster(2, config=CONFIG) as net:
         reader = await Reader(net, is_iterator=is_iterator).start(settle_s=3)
         with monkeypatch.context() as patch:
-            patch.setattr(Core, "expects_earlier", lambda *_: True)  # as while links keep changing
+            patch.setattr(Core, "expects_earlier", lambda *_: True)  # as while a repair is slow
             await net[0].broadcast(b"first", "news")
             await asyncio.sleep(HOLD_GRACE_S + 1)
             await reader.leave()
