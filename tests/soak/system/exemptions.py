@@ -14,7 +14,7 @@ import attrs
 from tests.soak.system import events, keepers
 from tests.soak.system.history import ALWAYS, GROUP, SPREAD_S, WITNESS, Event
 from tests.soak.system.plan import LARGE_BYTES
-from tests.soak.system.sites import has_path
+from tests.soak.system.sites import HUB, has_path
 
 # The figures of the manual.
 REPEATED_WORK_S = 0.3  # of a crashed replica
@@ -730,6 +730,9 @@ def policy_still_denies(history, sample, reason):
     process = sample.process
     if process.identity in history.revoked:
         yield Event("revocation", [process.name], history.revoked[process.identity], inf)
+    is_unwelcome = process.name == HUB and "own_policies" in history.plan
+    if is_unwelcome and "failing to get the key" in reason:  # only its own policy grants `read`
+        yield Event("denial", [HUB], 0.0, inf)
     for (name, topic), denials in history.denials.items():
         if name == process.name and (f"'{topic}'" in reason or "failing to get the key" in reason):
             yield from (each for each in denials if each.overlaps(sample.at, sample.at))
