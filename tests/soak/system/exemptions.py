@@ -514,7 +514,7 @@ def join_was_cut_off(history, first, second):
 def relayed_by_a_node_catching_up(history, first, second):
     """Without a checkpoint, what another node fetches after an outage looks like delayed gossip.
 
-    The next process trusts only its first peer for the checkpoint, which may have missed it.
+    The next process accepts the checkpoint only from its first peers, which may have missed it.
     """
     others = [each for each in history.processes if each.name != first.process.name]
     faults = []

@@ -81,9 +81,13 @@ class Checkpoints:
         factory=lambda: deque(maxlen=MAX_CHECKPOINTS), init=False
     )
 
-    def add(self, checkpoint: Checkpoint, now: float) -> None:
-        """Keep a checkpoint. It adds to those of the member's earlier processes."""
+    def add(self, checkpoint: Checkpoint, now: float) -> bool:
+        """Keep a checkpoint beside the member's earlier ones. Return whether it is new."""
+        content = (checkpoint.member, checkpoint.entries)
+        if any((each.member, each.entries) == content for _, each in self._received):
+            return False
         self._received.append((now - checkpoint.age_ms / 1000, checkpoint))
+        return True
 
     def recent(self, now: float) -> Iterator[Checkpoint]:
         """Yield the checkpoints that have not expired, each with its current age."""

@@ -12,6 +12,7 @@ from plumtree_quic.messages.broadcast import (
     Gossip,
 )
 from plumtree_quic.messages.link import Lane
+from plumtree_quic.proto.broadcast.join.baseline import PASS_ON_S
 from plumtree_quic.proto.broadcast.join.checkpoints import (
     MAX_CHECKPOINTS,
     Checkpoints,
@@ -128,13 +129,46 @@ def rejoin(sender, *, is_late=False):
     return me.streams.by_key[key("o"), 1].seen.ranges()
 
 
-def test_next_process_skips_what_was_delivered_whatever_other_peers_estimate():
-    assert rejoin(SOURCE) == [(1, 7)]
+@pytest.mark.parametrize("sender", [SOURCE, OTHER])
+def test_next_process_skips_what_was_delivered_whatever_other_peers_estimate(sender):
+    assert rejoin(sender) == [(1, 7)]
 
 
-@pytest.mark.parametrize(("sender", "is_late"), [(OTHER, False), (SOURCE, True)])
-def test_checkpoint_of_another_member_counts_only_as_part_of_the_baseline(sender, is_late):
-    assert rejoin(sender, is_late=is_late) == [(1, 1)]
+@pytest.mark.parametrize("sender", [SOURCE, OTHER])
+def test_own_checkpoint_counts_only_as_part_of_the_baseline(sender):
+    assert rejoin(sender, is_late=True) == [(1, 1)]
+
+
+def test_every_neighbor_returns_a_checkpoint_when_the_link_comes_up():
+    me = core_with([])
+    me.receive(OTHER, checkpoint("other", (1, 7)), 1.0)
+    assert frames_in(me.link_up(BACK, 2.0), Checkpoint) == []
+    assert frames_in(me.link_up(OTHER, 2.0), Checkpoint) == [
+        checkpoint("other", (1, 7), age_ms=1_000)
+    ]
+
+
+@pytest.mark.parametrize(("at", "count"), [(PASS_ON_S - 1, 1), (PASS_ON_S + 1, 0)])
+def test_new_checkpoint_is_passed_on_once_to_a_peer_that_has_just_joined(at, count):
+    me = core_with([])
+    me.link_up(BACK, 0.0)
+    me.receive(BACK, JOINING, 0.0)
+    effects = [each for _ in range(2) for each in me.receive(OTHER, checkpoint("other"), at)]
+    assert len(frames_in(effects, Checkpoint)) == count
+
+
+@pytest.mark.parametrize(
+    ("sender", "at", "count"), [(SOURCE, 1.0, 1), (OTHER, 1.0, 0), (SOURCE, 3 * PASS_ON_S, 0)]
+)
+def test_checkpoint_of_a_third_member_counts_only_from_the_source_of_a_new_baseline(
+    sender, at, count
+):
+    me = core()
+    for peer in (SOURCE, OTHER):
+        me.link_up(peer, 0.0)
+    me.receive(SOURCE, Digest((), round=1), 0.0)
+    me.receive(sender, checkpoint("back", (1, 7)), at)
+    assert len(frames_in(me.link_up(BACK, at), Checkpoint)) == count
 
 
 def test_forged_checkpoint_cannot_hide_later_messages():
@@ -156,7 +190,7 @@ def test_checkpoints_of_successive_processes_add_up():
 
 def test_checkpoints_are_limited_in_number_and_age():
     checkpoints = Checkpoints(60.0)
-    for _ in range(100):
-        checkpoints.add(checkpoint("a", (1, 3), age_ms=50_000), 0.0)
+    for last in range(1, 100):
+        checkpoints.add(checkpoint("a", (1, last), age_ms=50_000), 0.0)
     assert len(list(checkpoints.recent(9.0))) == MAX_CHECKPOINTS
     assert list(checkpoints.recent(11.0)) == []
