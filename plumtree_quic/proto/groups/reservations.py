@@ -23,11 +23,18 @@ MAX_RESERVATION_S = 5.0
 
 @attrs.define(eq=False)
 class _Reservation:
-    """One publisher's waiting messages: the last of them, and the earliest `sent_at` by key."""
+    """One publisher's waiting messages, the last of them, and the earliest `sent_at` by key."""
 
     expires_at: float
     last: tuple[Process, int]
+    waiting: list[tuple[Process, int]] = attrs.field(factory=list)
     keys: dict[bytes, int] = attrs.field(factory=dict)
+
+    def is_over(self, is_waiting: Callable[[Process, int], bool], now: float) -> bool:
+        # The last message does not stand for all, because another replica may have finished it.
+        while self.waiting and not is_waiting(*self.waiting[-1]):
+            self.waiting.pop()
+        return now >= self.expires_at or not self.waiting
 
 
 @attrs.define(eq=False, repr=False)
@@ -51,6 +58,7 @@ class Reservations:
         position = (entry.stream, entry.seq)
         reservation = self.active.setdefault(entry.stream[0], _Reservation(expires_at, position))
         reservation.last = max(reservation.last, position)
+        reservation.waiting.append(position)
         keys = reservation.keys
         keys[entry.key] = min(entry.sent_at, keys.get(entry.key, entry.sent_at))
 
@@ -76,11 +84,7 @@ class Reservations:
     def update(self, is_waiting: Callable[[Process, int], bool], now: float) -> list[Entry]:
         """End reservations, and return the messages that may start, in order."""
         self._updated_at = now
-        ended = [
-            origin
-            for origin, each in self.active.items()
-            if now >= each.expires_at or not is_waiting(*each.last)
-        ]
+        ended = [origin for origin, each in self.active.items() if each.is_over(is_waiting, now)]
         if not ended:
             return []
         keys = dict.fromkeys(key for origin in ended for key in self.active.pop(origin).keys)

@@ -52,6 +52,17 @@ def test_held_back_message_holds_up_only_the_later_ones_with_its_key():
     assert work_off(replica, 1.5) == [2, 3]
 
 
+def test_reservation_outlasts_a_later_message_that_another_replica_has_finished():
+    replica = replica_at(1)
+    replica.reserve_keys(job(1), 1.0, 1.0)
+    replica.reserve_keys(job(2, key=b"other"), 1.0, 1.0)
+    replica.receive(job(3, OTHER), 1.0)
+    replica.backlog.mark_done(STREAM, 2, 2)
+    assert run(replica, 3.0) == []
+    replica.receive(job(1), 3.0)
+    assert work_off(replica, 3.0) == [1, 3]
+
+
 def test_reservation_survives_a_change_of_the_replicas():
     replica = replica_at(1)
     replica.reserve_keys(job(1), 1.0, 1.0)
