@@ -23,6 +23,7 @@ SUBJECT_FIELDS = {
     "CoverageQuery.origin", "Behind.origin", "KeyRequest.origin", "KeyReply.origin",
     "SignedKeyRequest.origin", "RelayedKeyRequest.target",
     "RelayedGrant.holder",  # not trusted: the key ID authenticates a grant
+    "Checkpoint.member",  # from another member, trusted only as far as a join baseline
 }  # fmt: skip
 FRAME_TYPES = {type(each) for group in (*STREAMS.values(), *DATAGRAMS.values()) for each in group}
 
