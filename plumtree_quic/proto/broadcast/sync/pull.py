@@ -119,6 +119,7 @@ class _EntryState:
 
     backoff: _Backoff = attrs.field(factory=_Backoff)
     gone: Intervals = attrs.field(factory=Intervals)
+    unverified_at: float = -inf
 
 
 @attrs.define(eq=False)
@@ -410,6 +411,12 @@ class Puller:
             link.served_at = now
             link.backoff.reset()
 
+    def on_unverified(self, peer: NodeId, key: StreamKey, now: float) -> None:
+        """Record a reply that failed verification or awaits it, such as a revoked signer's."""
+        self.on_reply(peer, now)
+        if (link := self._links.get(peer)) is not None:
+            self._entry_state(link, key).unverified_at = now
+
     def on_deferred(self, peer: NodeId, key: StreamKey, now: float) -> None:
         """Schedule another sync, because `peer` sent messages that cannot be accepted yet."""
         self.on_reply(peer, now)
@@ -470,8 +477,9 @@ class Puller:
         if link.served_at < requested_at:
             if link.backoff.record_failure(now, debounce_s):
                 self._drop_backlog(link, now)
-        elif self._entry_state(link, key).backoff.record_failure(now, debounce_s):
-            self._counters.rows_disbelieved += 1
+        elif (state := self._entry_state(link, key)).backoff.record_failure(now, debounce_s):
+            # If the peer did supply them, its digest was true. The verifier counts rejections.
+            self._counters.rows_disbelieved += state.unverified_at < requested_at
             self._drop_stream_backlog(link, key)
             self._missing.discard_digest(peer, now, key)
 

@@ -630,6 +630,18 @@ def strikes(out):
     return [(now, e) for now, e in out if isinstance(e, Strike)]
 
 
+def test_peer_whose_messages_fail_verification_is_backed_off_but_not_called_unreliable():
+    me, claimed = up(3), digest_of((1, 50))
+
+    def serve(graft, now):
+        me.puller.on_unverified(P[1], (key("o"), 1), now)
+        return ()
+
+    out = run(me, 3_600.0, first=claimed, answer=claims(claimed, serve))
+    assert len([now for now, e in out if requested([e]) and now > 1_800.0]) <= 4
+    assert me.counters.rows_disbelieved == 0
+
+
 @pytest.mark.threat("member")
 def test_peer_that_offers_but_never_serves_is_backed_off():
     """A member offers messages and never serves them. The node backs off from it, and still asks
