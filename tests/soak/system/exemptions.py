@@ -121,8 +121,8 @@ def publisher_ended_with_it(history, receivers, sent):
     if not history.calls_of(WITNESS, sent):
         for fault in _ends_before_spreading(history, sent.publisher, sent.accepted_at):
             yield fault, UNNOTICED
-    if sent.accepted_at == inf and sent.publisher.crashed_at < inf:
-        yield events.crash_of(sent.publisher), UNNOTICED
+    if sent.accepted_at == inf and sent.publisher.ended_at < inf:  # it never finished sending
+        yield from ((fault, UNNOTICED) for fault in _faults_at_end(history, sent.publisher))
 
 
 @excuses("not received")
@@ -467,7 +467,7 @@ def _between(history, first, second):
 
 
 def _faults_at_end(history, process):
-    """Yield the faults that kept a process from leaving its checkpoint with its neighbors."""
+    """Yield the faults that kept a process from telling its neighbors how it ended."""
     yield from events.crashes_of([process])
     for partition in events.partitions_of(history, [process]):
         if partition.overlaps(process.served_until - SPREAD_S, process.ended_at):

@@ -149,7 +149,7 @@ class Workload:
         chunks = {}
 
         def record(bundle, seq, topic, size=0):
-            sent = Sent(-1, process, topic, "", self._now(), self._now(), size=size)
+            sent = Sent(-1, process, topic, "", self._now(), size=size)
             sent.id = MessageId(node.id, bundle.epoch, seq)
             self._history.unnumbered.append(sent)
             return sent
@@ -162,9 +162,9 @@ class Workload:
                     for each in range(seq, bundle.chunk_range[1] + 1):
                         if each not in chunks:
                             chunks[each] = record(bundle, each, topic, LARGE_BYTES[0])
-                        chunks[each].accepted_at = self._now()
+                    chunks[seq].accepted_at = self._now()
                 elif not topic.startswith(("orders.", "news", "results")):
-                    record(bundle, seq, topic)
+                    record(bundle, seq, topic).accepted_at = self._now()
             return bundle
 
         signer.build_bundle = build_bundle
