@@ -131,8 +131,9 @@ FAULTS = (
     *("dead_letters", "scale_to_zero", "all_crash", "keeper_faults", "expiry"),
     *("policies", "own_policies", "new_readers", "sites", "star"),
 )
-# These break it together with "all_stop": a keeper must keep running while no replica does.
-KEEPER_RESTARTS = ("restarts", "drain")
+# These break it together with "all_stop": while no replica runs, a keeper must run, and each job
+# must be within its retention.
+KEEPER_LAPSES = ("restarts", "drain", "old_backlog")
 
 
 @attrs.frozen
@@ -241,10 +242,10 @@ def select_features(seed, forced=(), without=()):
 
 def select_graceful_features(seed, forced=(), without=()):
     without = [*without, *FAULTS]
-    if with_needs(forced).intersection(KEEPER_RESTARTS):
+    if with_needs(forced).intersection(KEEPER_LAPSES):
         without.append("all_stop")
     elif "all_stop" in select_features(seed, forced, without):
-        without += KEEPER_RESTARTS
+        without += KEEPER_LAPSES
     return select_features(seed, forced, without)
 
 
