@@ -245,7 +245,11 @@ ALSO = (
     (_FIFO, "while self._entries > self._max_items:", "while False:"),
     (_PULL, "link.backoff.record_failure(now, BUSY_DEBOUNCE_S)", "False"),
     (_PULL, "link.backoff.record_failure(now, debounce_s)", "False"),
-    (_PULL, "self._entry_state(link, key).backoff.record_failure(now, debounce_s)", "False"),
+    (
+        _PULL,
+        "(state := self._entry_state(link, key)).backoff.record_failure(now, debounce_s)",
+        "False",
+    ),
     (_COVERAGE, "rate.take(now) and self._has_room_for(peer)", "True"),
     (_COVERAGE, " and self._has_room_for(peer)", ""),
     (

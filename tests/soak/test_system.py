@@ -16,8 +16,9 @@ from plumtree_quic.node.maps.copy import MapCopy
 from plumtree_quic.node.pubsub.encryption import Decrypter
 from plumtree_quic.node.pubsub.fifo import HoldBackQueue
 from plumtree_quic.observe.losses import LossWatch
-from plumtree_quic.proto.groups import replica
+from plumtree_quic.proto.groups import horizon, replica
 from plumtree_quic.proto.groups.backlog import Backlog, Parcel
+from plumtree_quic.proto.groups.horizon import Horizon
 from plumtree_quic.proto.groups.peer import Peer
 from plumtree_quic.proto.keepers.kept_group import KeptGroup
 from plumtree_quic.security.private import key_wrap, release
@@ -170,6 +171,10 @@ def by_stream(backlog):
     return iter(sorted(backlog.entries, key=lambda entry: (entry.stream, entry.seq)))
 
 
+def empty_horizon(*_):
+    return Horizon({}, 0.0)
+
+
 def parcel_without_keys(**fields):
     return Parcel(**fields | {"keys": ()})
 
@@ -187,7 +192,7 @@ MECHANISMS = {
         {*REPORTED_LOSS, "waits are bounded", "health returns"},
     ),
     "new_reader": ((Peer, "has_declined", lambda *_: False), {"no loss"}),
-    "large_in_transit": ((replica.Replica, "_horizon", lambda _: ()), {"FIFO order"}),
+    "large_in_transit": ((horizon, "Horizon", empty_horizon), {"FIFO order"}),
     "publish_while_draining": ((group, "FINAL_ERRORS", BaseException), REPORTED_LOSS),
     "shared_keys": ((Backlog, "in_publishing_order", by_stream), {"key order"}),
 }
