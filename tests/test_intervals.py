@@ -2,6 +2,7 @@
 
 from itertools import pairwise
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -29,6 +30,23 @@ def test_intervals_match_a_set(steps):
     runs, model = build(steps)
     assert {n for first, last in runs.ranges() for n in range(first, last + 1)} == model
     assert runs.highest == max(model, default=0)
+    assert runs.size == len(model)
+
+
+@given(STEPS)
+def test_encoding_round_trips(steps):
+    runs, model = build(steps)
+    decoded = Intervals.from_bytes(runs.to_bytes())
+    assert decoded.ranges() == runs.ranges()
+    assert decoded.size == len(model)
+
+
+@pytest.mark.parametrize(
+    "numbers", [[1], [0, 3], [5, 4], [1, 3, 3, 5], [1, 3, 4, 5], [7, 8, 1, 2], [1, 2, 9]]
+)
+def test_decoding_rejects_invalid_ranges(numbers):
+    with pytest.raises(ValueError, match="range"):
+        Intervals.from_bytes(b"".join(each.to_bytes(8, "little") for each in numbers))
 
 
 @given(STEPS)

@@ -18,6 +18,8 @@ ORIGIN_HEADER = "dead-letter.origin"
 ID_HEADER = "dead-letter.id"
 SUBSCRIBER_HEADER = "dead-letter.subscriber"
 """Lets a subscriber whose topics include its `dead_letter` recognize its own dead letters."""
+REPLAY_GROUP_HEADER = "replay.group"
+"""Names the only group that handles a message. Other groups finish it without a call."""
 # These limits keep the headers below 1,024 bytes.
 MAX_ID_BYTES = 255
 _MAX_ERROR_CHARACTERS = 64

@@ -1,6 +1,7 @@
 """CertificateCache: which signatures it accepts at which time, and which keys it retains."""
 
 import datetime
+import math
 import random
 
 import attrs
@@ -401,6 +402,24 @@ def test_key_request_needs_a_certificate_that_is_valid_now():
     assert cache.check_key_request(request, 0.0) is GOOD
     cache.wall += 11_000
     assert cache.check_key_request(request, 0.0) is SignatureVerdict.OUT_OF_DATES
+
+
+def test_bundle_age_is_unlimited_only_while_the_certificate_is_valid():
+    one = member(not_after=at(seconds=10))
+    cache = Cache(LOCAL)
+    assert cache.max_bundle_age_s(one.chain, 0.0) == math.inf
+    cache.wall += 11_000
+    assert cache.max_bundle_age_s(one.chain, 0.0) == 86_400
+    assert cache.max_bundle_age_s(member(pki=Pki("test")).chain, 0.0) == 0
+    assert cache.max_bundle_age_s((), 0.0) == 0
+
+
+@pytest.mark.parametrize(("severity", "age_s"), [(1, math.inf), (2, 0)], ids=["stale", "revoked"])
+def test_only_a_final_rejection_limits_the_bundle_age(severity, age_s):
+    cache = CertificateCache(
+        LOCAL, wall_ms=lambda: NOW_MS, retention_s=60.0, is_revoked=lambda *_: severity
+    )
+    assert cache.max_bundle_age_s(member().chain, 0.0) == age_s
 
 
 def test_key_request_is_rejected_if_old_revoked_or_signed_for_another_purpose():

@@ -90,6 +90,15 @@ class Trust:
         """Validate and cache a certificate chain that came with a forwarded bundle."""
         self._driver.keys.verifier.add_chain(chain, now)
 
+    def max_bundle_age_s(self, chain: tuple[bytes, ...], now: float) -> float:
+        """Return the age up to which a durable group accepts the bundles signed with `chain`.
+
+        There is no limit while the certificate is valid. The limit is a day once it has expired,
+        and 0 if it is revoked or its CA is not trusted. A missing or stale CRL has no effect,
+        because the next one can end the rejection.
+        """
+        return self._driver.keys.verifier.max_bundle_age_s(chain, now)
+
     def verify(
         self, sender: NodeId, bundle: Bundle, origin: NodeId, now: float, max_age_s: float
     ) -> bool:

@@ -36,7 +36,7 @@ class SeqSets(defaultdict[_K, Intervals]):
 
     def size(self) -> int:
         """Return how many numbers the sets contain."""
-        return sum(last - first + 1 for each in self.values() for first, last in each.ranges())
+        return sum(each.size for each in self.values())
 
     def rows(self, max_ranges: int) -> tuple[tuple[_K, tuple[Range, ...]], ...]:
         """Return up to `max_ranges` ranges: the lowest of each set, and some of every set."""
