@@ -27,6 +27,8 @@ NODE_VARIANTS = ("autoscaling", "cert-manager", "secrets", "spire", "workers")
 VARIANTS = (*NODE_VARIANTS, "benchmark")
 # The "workers" variant has a second workload, which `objects_of` returns under this name.
 BILLING = "workers/billing"
+# Every workload but the benchmark, which runs to completion and is never probed or restarted.
+SERVICES = (*NODE_VARIANTS, BILLING)
 
 # From the reference documentation of cert-manager (v1) and its csi-driver.
 CERT_MANAGER_FIELDS = {
@@ -125,17 +127,50 @@ def test_arguments_and_settings_are_valid(variant):
         assert grace_s > settings.config.shutdown_timeout
 
 
-@pytest.mark.parametrize("variant", [*NODE_VARIANTS, BILLING])
+@pytest.mark.parametrize("variant", SERVICES)
 def test_kubelet_probes_match_the_nodes_probe_endpoints(variant):
     container = node_container(objects_of(variant))
     settings = Settings.read(environment(container)).node
     ports = {each["name"]: each["containerPort"] for each in container["ports"]}
     assert settings.http is None
-    for kind in ("readinessProbe", "livenessProbe"):
+    for kind in ("startupProbe", "readinessProbe", "livenessProbe"):
         probe = container[kind]["httpGet"]
         assert probe["path"] in PROBE_PATHS
         # No host means all of the pod's addresses.
         assert settings.http_probes == f":{ports[probe['port']]}"
+
+
+def test_every_workload_is_checked():
+    directories = {each.parent.name for each in DIRECTORY.glob("*/kustomization.yaml")}
+    assert directories == {*VARIANTS, "base", "common"}
+    checked = [workload(objects_of(variant)) for variant in (*SERVICES, "benchmark")]
+    for variant in VARIANTS:
+        for each in build(DIRECTORY / variant):
+            assert each in checked or "template" not in each.get("spec", {})
+
+
+@pytest.mark.parametrize("variant", SERVICES)
+def test_startup_probe_allows_a_slow_start_and_does_not_need_peers(variant):
+    container = node_container(objects_of(variant))
+    probe = container["startupProbe"]
+    assert probe["periodSeconds"] * probe["failureThreshold"] >= 300
+    assert probe["httpGet"] == container["livenessProbe"]["httpGet"]
+    assert probe["httpGet"]["path"] not in ("/healthz", "/readyz")
+
+
+@pytest.mark.parametrize("variant", SERVICES)
+def test_each_workload_has_one_disruption_budget_of_its_own(variant):
+    objects = objects_of(variant)
+    controller = workload(objects)["spec"]
+    labels = controller["template"]["metadata"]["labels"]
+    (budget,) = [
+        each["spec"]
+        for each in objects
+        if each["kind"] == "PodDisruptionBudget"
+        and each["spec"]["selector"]["matchLabels"].items() <= labels.items()
+    ]
+    assert budget["selector"] == controller["selector"]
+    assert budget["maxUnavailable"] == 1
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
@@ -171,8 +206,7 @@ def test_policies_select_the_pods_and_allow_their_traffic(variant):
     objects = objects_of(variant)
     labels = workload(objects)["spec"]["template"]["metadata"]["labels"]
     assert workload(objects)["spec"]["selector"]["matchLabels"].items() <= labels.items()
-    budget, network = one(objects, "PodDisruptionBudget"), one(objects, "NetworkPolicy")
-    assert budget["spec"]["selector"]["matchLabels"].items() <= labels.items()
+    network = one(objects, "NetworkPolicy")
     assert network["spec"]["podSelector"]["matchLabels"].items() <= labels.items()
     ports = node_container(objects)["ports"]
     opened = {

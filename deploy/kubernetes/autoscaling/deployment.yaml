@@ -69,6 +69,12 @@ spec:
             - name: http
               containerPort: 9464
               protocol: TCP
+          # Allows five minutes for the start, before the liveness probe takes over.
+          startupProbe:
+            httpGet: {path: /metrics, port: http}
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 60
           readinessProbe:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 5
@@ -76,7 +82,6 @@ spec:
           # Do not use /healthz: it fails during a partition, which a restart cannot fix.
           livenessProbe:
             httpGet: {path: /metrics, port: http}
-            initialDelaySeconds: 30
             periodSeconds: 20
             timeoutSeconds: 10
           resources:

@@ -75,6 +75,13 @@ spec:
             - name: http
               containerPort: 9464
               protocol: TCP
+          # Allows five minutes for the start, because opening a large store can take longer than
+          # the liveness probe would wait.
+          startupProbe:
+            httpGet: {path: /metrics, port: http}
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 60
           # Ready once the node has started with a valid certificate and tried its seeds, so the
           # first pod can become ready on its own.
           readinessProbe:
@@ -85,7 +92,6 @@ spec:
           # partition, which a restart cannot fix.
           livenessProbe:
             httpGet: {path: /metrics, port: http}
-            initialDelaySeconds: 30
             periodSeconds: 20
             timeoutSeconds: 10
           # See docs/sizing.md. A node uses little more than one core, but a tighter limit would

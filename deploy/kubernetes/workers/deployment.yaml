@@ -14,7 +14,7 @@ spec:
   template:
     metadata:
       labels:
-        # The NetworkPolicy, the disruption budget and Prometheus select this label.
+        # The NetworkPolicy and Prometheus select this label.
         app.kubernetes.io/name: plumtree
         app.kubernetes.io/component: billing
     spec:
@@ -58,13 +58,18 @@ spec:
           ports:
             - {name: quic, containerPort: 7946, protocol: UDP}
             - {name: http, containerPort: 9464, protocol: TCP}
+          # Allows five minutes for the start, before the liveness probe takes over.
+          startupProbe:
+            httpGet: {path: /metrics, port: http}
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 60
           readinessProbe:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 5
             timeoutSeconds: 5
           livenessProbe:
             httpGet: {path: /metrics, port: http}
-            initialDelaySeconds: 30
             periodSeconds: 20
             timeoutSeconds: 10
           # A replica holds the group's backlog in memory. See docs/sizing.md.

@@ -34,3 +34,14 @@ spec:
         resources:
           requests:
             storage: 2Gi
+---
+# Selects only the keepers, because Kubernetes refuses to evict a pod that matches two budgets.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: plumtree
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: plumtree
+      app.kubernetes.io/component: keeper

@@ -4,6 +4,7 @@ kind: Kustomization
 resources:
   - ../cert-manager
   - deployment.yaml
+  - disruption.yaml
 patches:
   - path: keepers.yaml
 configMapGenerator:
