@@ -248,6 +248,7 @@ class Client:
                 connection is only logged.
         """
         from plumtree_quic.api.subscribe import SubscribeOptions
+        from plumtree_quic.client import preload  # noqa: F401
         from plumtree_quic.client.subscriptions import ClientSubscription
 
         check_on_gap(on_gap, in_thread=True)
@@ -358,6 +359,7 @@ class Client:
         `dead_letter`, see `Node.subscriber`, as for a `TypedTopic`. A client cannot join a `group`.
         """
         from plumtree_quic.api.subscribe import subscriber_for
+        from plumtree_quic.client import preload  # noqa: F401
         from plumtree_quic.client.subscribers.subscriber import Subscriber
         from plumtree_quic.concurrency.user_code import check_subscriber_decorator
 
