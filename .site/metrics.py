@@ -51,7 +51,7 @@ GROUPS = (
     ),
     (
         "Subscribers and groups",
-        "See [Workers](workers.md), and [Handlers and subscribers]"
+        "See [Workers](groups.md), and [Handlers and subscribers]"
         "(monitoring.md#handlers-and-subscribers) for the labels. In `plumtree_group_backlog`, "
         "each replica reports the backlog of the whole group.",
         "subscriber_ payloads_ group_ kept_",
@@ -177,7 +177,7 @@ counters](#loss-counters). |
 | `subscriber.retry`, `subscriber.dead_letter`, `payload.invalid`, `group.foreign`, \
 `group.split`, `group.key_mismatch`, `group.suspect`, `group.poison`, `group.given_back`, \
 `group.deserted`, `group.unserved`, `group.unkept`, `group.forgotten` | See \
-[Workers](workers.md). |
+[Workers](groups.md). |
 | `subscriber.error`, `subscriber.key_error`, `subscriber.blocking`, `subscription.pattern`, \
 `handler.error`, `handler.blocking`, `handler.overdue`, `delegate.error` | Fix your \
 application code. |
