@@ -7,13 +7,15 @@ import pytest
 from plumtree_quic import MemoryStore
 from plumtree_quic.store.outbox import OutboxRow, OutboxStore
 from tests.rigs.broadcast import key, node
-from tests.rigs.store import opened, signed
+from tests.rigs.store import opened, signed, sqlite_store
 
 STREAM = (key("o"), 1)
 
 
-@pytest.fixture(params=["memory"])
+@pytest.fixture(params=["memory", "sqlite"])
 def store(request, tmp_path):
+    if request.param == "sqlite":
+        return sqlite_store(tmp_path, messages_max=2)
     return MemoryStore(messages_max=2)
 
 
