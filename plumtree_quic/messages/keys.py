@@ -51,11 +51,17 @@ class Provenance:
 
 @attrs.frozen
 class Grant:
-    """All that a reader needs to derive a key. `topic` is the first topic that used the key."""
+    """All that a reader needs to derive a key.
+
+    Attributes:
+        topic: the first topic that used the key.
+        is_for_dead_letters: the key encrypts only dead letters. Older nodes ignore this field.
+    """
 
     secret: bytes = attrs.field(repr=False)
     topic: str
     audience: Audience
+    is_for_dead_letters: bool = False
 
 
 @attrs.frozen

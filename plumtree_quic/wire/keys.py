@@ -24,7 +24,8 @@ _KEY_ID_END = _ORIGIN_END + TOPIC_KEY_ID_BYTES
 
 def pack_grant(grant: Grant) -> bytes:
     """Encode a grant."""
-    return pack((grant.secret, grant.topic, grant.audience.allow, grant.audience.deny))
+    fields = (grant.secret, grant.topic, grant.audience.allow, grant.audience.deny)
+    return pack((*fields, True) if grant.is_for_dead_letters else fields)
 
 
 def read_audience(*pattern_lists: object) -> Audience:
@@ -38,9 +39,13 @@ def read_audience(*pattern_lists: object) -> Audience:
 
 def read_grant(data: bytes) -> Grant:
     """Decode a grant. Raises WireError."""
-    secret, topic, allow, deny = unpack_array(data, 4)[:4]
-    secret = read_bytes(secret, SECRET_BYTES, SECRET_BYTES)
-    return Grant(secret, read_text(topic, MAX_TOPIC_BYTES), read_audience(allow, deny))
+    secret, topic, allow, deny, *appended = unpack_array(data, 4)
+    return Grant(
+        secret=read_bytes(secret, SECRET_BYTES, SECRET_BYTES),
+        topic=read_text(topic, MAX_TOPIC_BYTES),
+        audience=read_audience(allow, deny),
+        is_for_dead_letters=bool(appended) and appended[0] is True,
+    )
 
 
 def decode_key_request(body: bytes) -> KeyRequest:

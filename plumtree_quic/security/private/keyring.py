@@ -9,7 +9,7 @@ import contextlib
 import hashlib
 import os
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -27,6 +27,9 @@ from plumtree_quic.wire.keys import SECRET_BYTES, TOPIC_KEY_ID_BYTES, pack_grant
 
 # An origin stops encrypting with a key after this long.
 KEY_LIFETIME_S = 600.0
+# A dead letter is read long after it was written, from a store whose retention its readers do not
+# know. They keep its key for at least this long.
+MIN_DEAD_LETTER_AGE_MS = 86_400_000
 SWEEP_INTERVAL_S = 60.0
 MAX_KEYRING_BYTES = 64 << 20
 # An upper bound on the memory that a key takes besides its grant.
@@ -69,6 +72,7 @@ class TopicKey:
         self.origin = origin
         self.grant = grant
         self.audience = fields.audience
+        self.is_for_dead_letters = fields.is_for_dead_letters
         self.topics = {fields.topic: None}
         self.used_until_ms = 0
         self.has_unsaved_topics = False
@@ -80,9 +84,12 @@ class TopicKey:
         self._grouped_count = 0
 
     @classmethod
-    def generate(cls, origin: NodeId, topic: str, audience: Audience) -> "TopicKey":
+    def generate(
+        cls, origin: NodeId, topic: str, audience: Audience, *, is_for_dead_letters: bool = False
+    ) -> "TopicKey":
         """Return a new random key."""
-        return cls(origin, pack_grant(Grant(os.urandom(SECRET_BYTES), topic, audience)))
+        grant = Grant(os.urandom(SECRET_BYTES), topic, audience, is_for_dead_letters)
+        return cls(origin, pack_grant(grant))
 
     def distinct_topics(self, policy: Policy) -> list[str]:
         """Return one topic for each set of read rules. Checking all of them could take 100 ms."""
@@ -145,6 +152,9 @@ class Keyring:
     def __len__(self) -> int:
         return len(self._keys)
 
+    def __iter__(self) -> Iterator[TopicKey]:
+        return self._keys.values()
+
     def get(self, ref: KeyRef) -> TopicKey | None:
         """Return a key, if it is held."""
         return self._keys.get(ref) or self._expired.get(ref)
@@ -162,6 +172,10 @@ class Keyring:
         if self._keys.get(key.ref) is None:
             for evicted in self._keys.add(key.ref, key, key.origin.identity, key.size):
                 self._retire(evicted)
+
+    def borrow(self, key: TopicKey) -> None:
+        """Make a key available for as long as the caller refers to it, without saving it."""
+        self._expired[key.ref] = key
 
     def add_topics(self, bundle: Bundle) -> None:
         """Record the topics that a sealed bundle encrypts with each of the held keys."""
@@ -201,8 +215,12 @@ class Keyring:
         """Delete the keys whose bundles have all expired. Call this at `next_sweep_at`."""
         self.next_sweep_at = now + SWEEP_INTERVAL_S
         for key in list(self._keys.values()):
-            if key.used_until_ms + self._max_age_ms < now_ms:
+            if key.used_until_ms + self.max_age_ms(key) < now_ms:
                 self._retire(self._keys.pop(key.ref))
+
+    def max_age_ms(self, key: TopicKey) -> int:
+        """Return for how long a key is retained after its last use."""
+        return max(self._max_age_ms, MIN_DEAD_LETTER_AGE_MS if key.is_for_dead_letters else 0)
 
     def _retire(self, key: TopicKey) -> None:
         self._topic_lists.discard(key.ref)
