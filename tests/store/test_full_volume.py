@@ -20,10 +20,12 @@ from plumtree_quic.node import status
 from plumtree_quic.store import sqlite
 from plumtree_quic.store.sqlite import SqliteStore
 from tests.rigs import nodes
+from tests.rigs.broadcast import node as node_id
 from tests.rigs.other_user import IS_ROOT
 from tests.rigs.pki import Pki
 from tests.rigs.store import Driven, opened, signed, sqlite_store
 from tests.rigs.waiting import WAIT_S, until
+from tests.store.test_outbox import STREAM, recovered
 
 ROOT = Path(__file__).parents[2]
 VOLUME_BYTES = 6 << 20
@@ -179,6 +181,53 @@ def another_file_takes_whatever_the_store_frees(volume):
             assert len(offsets(driven)) == 20
         shutil.rmtree(volume / "store")
         (volume / "log").unlink()
+
+
+def fill_outbox(driven, size):
+    """Put outbox rows until the store fails. Return the number queued."""
+    count = 0
+    while True:
+        for _ in range(200_000 // size):
+            count += 1
+            bundle = signed(count, payload=os.urandom(size))
+            ticket = driven.store.put_outbox_row(bundle, node_id("o"), is_own=True)
+        if not is_committed(driven, ticket):
+            return count
+
+
+@scenario
+def forgotten_outbox_rows_make_room(volume):
+    for size, is_shared in ((1_000, False), (50_000, False), (1_000, True)):
+        store = sqlite_store(volume / "store", **LIMITS)
+        with opened(store) as driven:
+            count = fill_outbox(driven, size)
+            assert count * size > VOLUME_BYTES / 2
+            store.expire(LATER_MS)
+            wait_for_retries(store)
+            if is_shared:
+                take_free_space(volume)
+            with store._condition:
+                # The last row is still queued, and the third is put again.
+                store.forget_outbox_rows(STREAM, [(2, count // 2), (count, count)])
+                store.put_outbox_row(signed(3), node_id("o"), is_own=True)
+            driven.settle()
+            assert store.failing == ""
+        assert [row.first for row in recovered(store).rows] == [1, 3, *range(count // 2 + 1, count)]
+        shutil.rmtree(volume / "store")
+
+
+@scenario
+def full_outbox_opens_and_can_be_emptied(volume):
+    store = sqlite_store(volume / "store", **LIMITS)
+    with opened(store) as driven:
+        count = fill_outbox(driven, 1_000)
+    take_free_space(volume)
+    with opened(store) as driven:
+        assert len(store.recover_outbox().rows) >= count - 200
+        take_free_space(volume)
+        store.forget_outbox_rows(STREAM, [(1, count)])
+        driven.settle()
+    assert not recovered(store).rows
 
 
 def fill_and_stop(volume, is_killed):
