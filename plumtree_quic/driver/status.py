@@ -251,7 +251,7 @@ class DriverStatus:
         swim_counters = attrs.asdict(driver.core.swim.counters)
         return {
             "pieces_held_bytes": driver.piece_receiver.reserved_bytes(),  # for large RPC payloads
-            "topic_keys": len(driver.keyring),
+            "topic_keys": len(driver.keyring) + len(driver.dead_letter_keys.inherited),
             "sealed_waiting": len(driver.key_client.waiting),  # bundles that wait for a key
             "links": len(peers),
             "links_eager": eager_count,

@@ -1,6 +1,7 @@
 """The keys of private topics, and the frames that distribute them.
 
-The frames between linked peers exist since version 1.3, and the relayed ones since 1.4.
+The frames between linked peers exist since version 1.3, the relayed ones since 1.4, and those of a
+handover since 1.5.
 """
 
 import hashlib
@@ -47,6 +48,7 @@ class Provenance:
 
     topic: str
     audience: Audience
+    is_dead_letter: bool = False
 
 
 @attrs.frozen
@@ -104,6 +106,30 @@ class KeyReply:
     key_id: bytes
     grant: bytes = attrs.field(repr=False)
     is_outside_audience: bool = False
+
+
+@attrs.frozen
+class HandedKey:
+    """A key in a KeyHandover. The fields are as in `StoredKey`, and the receiver derives the ID."""
+
+    origin: NodeId
+    grant: bytes = attrs.field(repr=False)
+    used_until_ms: int
+    topics: tuple[str, ...]
+
+
+@attrs.frozen
+class KeyHandover:
+    """Passes the keys of dead letters from a reader that stops to one that remains."""
+
+    keys: tuple[HandedKey, ...]
+
+
+@attrs.frozen
+class KeysTaken:
+    """The reply to a KeyHandover. It lists the keys that the receiver now holds."""
+
+    key_ids: tuple[bytes, ...]
 
 
 @attrs.frozen

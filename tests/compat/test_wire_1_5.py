@@ -291,3 +291,23 @@ async def test_released_replica_gets_only_small_pages(mixed, environ, is_old, mo
     largest = max(len(pack_report(each)) for each in reports)
     assert (largest <= MAX_LEGACY_BUILTIN_BYTES) is is_old
     await assert_undisturbed(second)
+
+
+async def test_keys_of_dead_letters_are_granted_but_not_handed_to_a_released_reader(
+    mixed, environ, is_old, caplog
+):
+    async def fail(message):
+        raise ConnectionError
+
+    mixed.site.policy.write_text(policy_text(["reader", "replica-a"]))
+    reader = await mixed.member(environ, "reader")
+    replica = mixed.node("replica-a", reader)
+    replica.subscriber("pay.eu", fail, dead_letter="pay.failed")
+    await mixed.run(replica)
+    reader.send("publish", "pay.eu", 6, "charge")
+    while (await reader.expect("has"))[0][0] != "replica-a":
+        pass
+    await replica.leave()
+    await replica.shutdown()
+    assert ("no other reader took" in caplog.text) is is_old
+    await assert_undisturbed(reader)

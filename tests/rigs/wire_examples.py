@@ -37,8 +37,11 @@ from plumtree_quic.messages.keys import (
     Audience,
     Grant,
     GrantReceipt,
+    HandedKey,
+    KeyHandover,
     KeyReply,
     KeyRequest,
+    KeysTaken,
     RelayedGrant,
     RelayedKeyRequest,
 )
@@ -291,6 +294,11 @@ STREAMS: dict[str, tuple[Frame, ...]] = {
         KeyReply(*TOPIC_KEY.ref, b""),
     ),
     "key outside its audience": (KeyReply(*TOPIC_KEY.ref, b"", is_outside_audience=True),),
+    "key handover": (
+        KeyHandover((HandedKey(TOPIC_KEY.origin, GRANT, EPOCH, ("pay", "failed")),)),
+        KeysTaken((TOPIC_KEY.id,)),
+        KeysTaken(()),
+    ),
     "relayed keys": (
         RelayedKeyRequest(KEY_REQUEST, KEY_A, 11),
         RelayedKeyRequest(KEY_REQUEST, None, 0),

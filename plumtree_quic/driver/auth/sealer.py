@@ -42,8 +42,8 @@ class _OwnKey:
     """A key that this node created, for its messages from `first` to `last`.
 
     `grants` holds the links on which it was sent, each with the control lane's offset at the time.
-    `has_receipt` means that a reader has confirmed a relayed grant. `granted_at` is the time of the
-    first grant of either kind.
+    `has_receipt` means that a reader has confirmed a relayed grant or a handover. `granted_at` is
+    the time of the first grant, direct or relayed.
     """
 
     key: TopicKey
@@ -75,8 +75,9 @@ class Sealer:
     _admission: Admission
     _keyring: Keyring
     _max_age_s: float
-    # By audience and the topics that the key exposes, which are omitted for a shared key.
-    _current: dict[tuple[Audience, tuple[str, ...]], _OwnKey] = attrs.field(factory=dict)
+    # By audience, the topics that the key exposes (omitted for a shared key), and whether it is
+    # for dead letters.
+    _current: dict[tuple[Audience, tuple[str, ...], bool], _OwnKey] = attrs.field(factory=dict)
     # When each key of a single topic will have expired, in order.
     _single_topic_expiries: deque[float] = attrs.field(factory=deque)
     # The keys that no reader is known to have. Their messages are lost if this node exits.
@@ -124,7 +125,13 @@ class Sealer:
             else:
                 # The grant names the original topic, so that every holder checks both.
                 audience = audience_for(provenance, topic, policy)
-                own = self._current_key((provenance.topic, topic), audience, first, now)
+                own = self._current_key(
+                    (provenance.topic, topic),
+                    audience,
+                    first,
+                    now,
+                    is_for_dead_letters=provenance.is_dead_letter,
+                )
                 self._keyring.add_topic(own.key, provenance.topic)
             if now - own.used_at > self._max_age_s and not own.is_fetched:
                 self._unfetched[own.key.ref] = own  # it may have been pruned
@@ -139,15 +146,27 @@ class Sealer:
         return keys
 
     def _current_key(
-        self, topics: tuple[str, ...], audience: Audience, first: Position, now: float
+        self,
+        topics: tuple[str, ...],
+        audience: Audience,
+        first: Position,
+        now: float,
+        *,
+        is_for_dead_letters: bool = False,
     ) -> _OwnKey:
-        own = self._current.get((audience, topics))
+        own = self._current.get((audience, topics, is_for_dead_letters))
         if own is not None and not self._is_spent(own, now):
             return own
-        slot = (audience, topics if self._reserve_single_topic_key(now) else ())
+        slot = (
+            audience,
+            topics if self._reserve_single_topic_key(now) else (),
+            is_for_dead_letters,
+        )
         own = self._current.get(slot)
         if own is None or self._is_spent(own, now):
-            key = TopicKey.generate(self._keys.node_id, topics[0], audience)
+            key = TopicKey.generate(
+                self._keys.node_id, topics[0], audience, is_for_dead_letters=is_for_dead_letters
+            )
             self.expire(now)
             own = _OwnKey(key, topics[-1], created_at=now, used_at=now, first=first, last=first)
             self._current[slot] = self._unfetched[key.ref] = own
@@ -181,7 +200,7 @@ class Sealer:
                 own.grants.append((link, link.written(Lane.CONTROL)))
 
     def on_receipt(self, ref: KeyRef) -> None:
-        """Note that a reader has confirmed a relayed grant."""
+        """Note that a reader has confirmed a relayed grant or a handover."""
         if (own := self._unfetched.get(ref)) is not None:
             own.has_receipt = True
 

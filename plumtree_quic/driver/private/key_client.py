@@ -265,7 +265,7 @@ class KeyClient:
         ref = (reply.origin, reply.key_id)
         if (wanted := self._fetcher.wanted(ref)) is None:
             return
-        origin, topic = wanted
+        origin, _ = wanted
         if reply.grant:
             try:
                 key = TopicKey(origin, reply.grant)
@@ -274,18 +274,24 @@ class KeyClient:
             if key.ref != ref:
                 return
             self._driver.counters.topic_keys_fetched += 1
-            self._keyring.add(key)
-            self._keyring.add_topic(key, topic)
-            self._keyring.use(key, now_ms)
-            self._fetcher.on_fetched(ref, now, is_relayed=peer is None)
-            # This shows which topics use the key, so it must precede passing the key on.
-            self._release(self.waiting.resolve(ref))
-            self._server.on_fetched(key)
+            self.on_key(key, now, now_ms, is_relayed=peer is None)
         elif peer == origin:
             if reply.is_outside_audience:
                 self._mark_foreign(ref, origin, is_confirmed=True)
             self._fetcher.on_refused(ref, now)
             self._release(self.waiting.resolve(ref))
+
+    def on_key(self, key: TopicKey, now: float, now_ms: int, *, is_relayed: bool = False) -> None:
+        """Pass a key that has just arrived to the bundles and the peers that wait for it."""
+        if (wanted := self._fetcher.wanted(key.ref)) is not None:
+            _, topic = wanted
+            self._keyring.add(key)
+            self._keyring.add_topic(key, topic)
+            self._keyring.use(key, now_ms)
+            self._fetcher.on_fetched(key.ref, now, is_relayed=is_relayed)
+            # This shows which topics use the key, so it must precede passing the key on.
+            self._release(self.waiting.resolve(key.ref))
+        self._server.on_fetched(key)
 
     def failing(self, now: float) -> Iterable[tuple[NodeId, str]]:
         """Return the origins and topics whose keys this node keeps failing to get."""

@@ -85,7 +85,9 @@ class ProvenanceLog:
         )
         if audience is None:
             raise _unknown_audience(message_id, message.topic)
-        return _check(self._driver.policy, Provenance(message.topic, audience), target)
+        provenance = _check(self._driver.policy, Provenance(message.topic, audience), target)
+        is_replay = SOURCE_TOPIC_HEADER in message.headers
+        return provenance if is_replay else self._as_dead_letter(provenance, target)
 
     async def of_headers(
         self, store: MessageStore | None, headers: Mapping[str, str], target: str
@@ -105,7 +107,14 @@ class ProvenanceLog:
             audience = self._log.find(f"letter {headers[ID_HEADER]}", source, 0)
         if audience is None:
             raise _unknown_audience(headers[ID_HEADER], source)
-        return _check(self._driver.policy, Provenance(source, audience), target)
+        provenance = _check(self._driver.policy, Provenance(source, audience), target)
+        return self._as_dead_letter(provenance, target)
+
+    def _as_dead_letter(self, provenance: Provenance | None, target: str) -> Provenance | None:
+        policy = self._driver.policy
+        if provenance is None and policy.is_private_topic(target):  # the original was public
+            provenance = Provenance(target, policy.audience(target))
+        return provenance and attrs.evolve(provenance, is_dead_letter=True)
 
     def _logged_audience(self, origin: str, message_id: str, topic: str) -> Audience | None:
         match = _MESSAGE_ID.fullmatch(message_id)
