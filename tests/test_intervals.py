@@ -1,12 +1,16 @@
 """`Intervals`, checked against a set of integers."""
 
+import random
+import sys
 from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from plumtree_quic.intervals import Intervals
+from plumtree_quic import intervals
+from plumtree_quic.intervals import BundleIndex, Intervals
 
 RANGES = st.tuples(st.integers(1, 60), st.integers(0, 12)).map(lambda p: (p[0], p[0] + p[1]))
 STEPS = st.lists(st.tuples(st.booleans(), RANGES), max_size=40)
@@ -100,3 +104,51 @@ def test_consecutive_numbers_stay_one_run():
         runs.add(n, n)
     assert runs.ranges() == [(1, 999)]
     assert len(runs) == 1
+
+
+def describe(runs, first, last):
+    return (
+        (runs.ranges(), len(runs), runs.size, runs.lowest, runs.highest, runs.to_bytes()),
+        (runs.gaps, runs.lowest_gap(), runs.start_of(first), runs.end_of(first)),
+        (runs.covers(first, last), runs.overlaps(first, last) or runs.opens_gap(first, last)),
+        (runs.within(first, last), runs.missing(first, last), runs.cutoff(first, last - first)),
+    )
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_set_in_blocks_behaves_like_a_small_one(seed, monkeypatch):
+    rng, small, large, classes = random.Random(seed), Intervals(), Intervals(), []
+    for _ in range(1_500):
+        first, query = rng.randint(1, 200), rng.randint(1, 210)
+        last = first + rng.choice([0] * 60 + [1, 2, 5, 30, 200])
+        name = rng.choice(["add"] * 30 + ["remove"] * 20 + ["pop_lowest"])
+        arguments = (first % 9,) if name == "pop_lowest" else (first, last)
+        span = (query, query + rng.choice([0, 1, 3, 40]))
+        results = []
+        for runs, block_ranges in ((small, sys.maxsize), (large, 2)):
+            monkeypatch.setattr(intervals, "BLOCK_RANGES", block_ranges)
+            results.append((getattr(runs, name)(*arguments), describe(runs, *span)))
+        assert results[0] == results[1]
+        classes.append(type(large))
+    assert sum(a is not b for a, b in pairwise(classes)) >= 2
+
+
+def test_edit_of_a_large_set_moves_only_one_block():
+    runs = Intervals.of((n, n) for n in range(1, 100_000, 2))
+    for n in range(50_000, 52_000, 2):
+        runs.add(n, n)
+    assert (len(runs), runs.size) == (49_000, 51_000)
+    assert max(map(len, runs._blocks)) <= 2 * intervals.BLOCK_RANGES
+
+
+def test_bundles_can_be_dropped_in_any_order(monkeypatch):
+    monkeypatch.setattr(intervals, "BLOCK_RANGES", 2)
+    rng, index = random.Random(1), BundleIndex()
+    bundles = [SimpleNamespace(first=n, last=n + 1) for n in range(1, 1_000, 2)]
+    for each in bundles:
+        index.put(each)
+    while bundles:
+        dropped = bundles.pop(rng.randrange(min(len(bundles), rng.choice([5, 500]))))
+        index.drop(dropped)
+        assert index.find(dropped.first) is None
+        assert list(index.between(1, 1_000)) == bundles
