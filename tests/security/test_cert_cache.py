@@ -404,6 +404,23 @@ def test_key_request_needs_a_certificate_that_is_valid_now():
     assert cache.check_key_request(request, 0.0) is SignatureVerdict.OUT_OF_DATES
 
 
+@pytest.mark.threat("rotation")
+def test_kept_bundle_over_a_day_old_needs_a_certificate_that_is_valid_now():
+    """A certificate expires. Durable groups stop accepting its bundles once they are a day old."""
+    one = member(not_before=at(hours=-100), not_after=at(seconds=10))
+    cache = Cache(LOCAL, one)
+    recent, old = one.bundle(NOW_MS - 23 * HOUR_MS), one.bundle(NOW_MS - 72 * HOUR_MS)
+    assert cache.check_kept_bundle(old, 0.0) is GOOD
+    assert cache.check_bundle(old, 0.0, LIFETIME_MS) is SignatureVerdict.TOO_OLD
+    forged = one.bundle(NOW_MS - 72 * HOUR_MS, kind=SignatureKind.RECORD)
+    assert cache.check_kept_bundle(forged, 0.0) is SignatureVerdict.BAD_SIGNATURE
+    cache.wall += 11_000
+    assert cache.check_kept_bundle(old, 0.0) is SignatureVerdict.OUT_OF_DATES
+    assert cache.check_kept_bundle(recent, 0.0) is GOOD
+    cache.revoke(one.cert)
+    assert cache.check_kept_bundle(recent, 0.0) is SignatureVerdict.REVOKED
+
+
 def test_bundle_age_is_unlimited_only_while_the_certificate_is_valid():
     one = member(not_after=at(seconds=10))
     cache = Cache(LOCAL)

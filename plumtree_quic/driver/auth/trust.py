@@ -100,12 +100,18 @@ class Trust:
         return self._driver.keys.verifier.max_bundle_age_s(chain, now)
 
     def verify(
-        self, sender: NodeId, bundle: Bundle, origin: NodeId, now: float, max_age_s: float
+        self, sender: NodeId, bundle: Bundle, origin: NodeId, now: float, max_age_s: float | None
     ) -> bool:
-        """Return whether a forwarded bundle is authentic and allowed, and report it if not."""
+        """Return whether a forwarded bundle is authentic and allowed, and report it if not.
+
+        Without `max_age_s`, the limit is that of `max_bundle_age_s`.
+        """
         driver = self._driver
-        verdict = SignatureVerdict.UNTRUSTED
-        if member_key(origin) == bundle.origin:
+        if member_key(origin) != bundle.origin:
+            verdict = SignatureVerdict.UNTRUSTED
+        elif max_age_s is None:
+            verdict = driver.keys.verifier.check_kept_bundle(bundle, now)
+        else:
             verdict = driver.keys.verifier.check_bundle(bundle, now, int(1000 * max_age_s))
         if verdict is not SignatureVerdict.GOOD:
             rejection = Rejection("forwarded bundle", verdict, bundle.key_id, bundle.instance)
