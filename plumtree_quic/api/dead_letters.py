@@ -58,7 +58,8 @@ def replay_headers(letter: Message) -> dict[str, str]:
     count = headers.get("replay.count", "0")
     if not _REPLAY_COUNT.fullmatch(count):
         raise ConfigError(f"dead letter {letter.id} has an invalid replay.count")
-    # Without the dead-letter headers, a second failure is dead-lettered again.
+    # Without the dead-letter headers, a second failure is dead-lettered again. REPLAY_GROUP_HEADER
+    # stays, because the other groups have had the original message.
     original = {
         name: value for name, value in headers.items() if not name.startswith("dead-letter.")
     }

@@ -2,7 +2,7 @@
 
 import logging
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from math import inf
 
 import attrs
@@ -11,12 +11,14 @@ from plumtree_quic import wire
 from plumtree_quic.config.patterns import PatternTree
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages.groups import Process
+from plumtree_quic.messages.groups import OUTBOX_HANDLER, Process
 from plumtree_quic.messages.keepers import INQUIRIES_SINCE_MINOR, KEEPERS_SINCE_MINOR, Offer, Shape
+from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.node.groups.parcels import Parcels
 from plumtree_quic.proto.groups.answers import FULL_SHARE, Answers, restrict
 from plumtree_quic.proto.groups.page_size import PAGE_BYTES
 from plumtree_quic.proto.groups.replica import Replica
+from plumtree_quic.proto.groups.sets import SeqSets
 from plumtree_quic.rates import TokenBucket
 from plumtree_quic.wire.keepers import pack_answer, read_offer
 from plumtree_quic.wire.values import MAX_SEQ
@@ -31,6 +33,13 @@ CHAIN_COST = 20
 # How long a named keeper has to greet a new replica, or to return.
 NAMED_KEEPER_TIMEOUT_S = 10.0
 MAX_WARNED_PUBLISHERS = 256
+
+
+def _spans_of(bundles: Sequence[Bundle]) -> SeqSets[Process]:
+    spans: SeqSets[Process] = SeqSets()
+    for each in bundles:
+        spans[each.origin, each.epoch].add(each.first, each.last)
+    return spans
 
 
 @attrs.define(eq=False, repr=False)
@@ -74,12 +83,14 @@ class Offers:
         if is_named and offer.has_store and member is not None:
             self._named[member.key] = member.record.epoch
         offer = self._authorize(keeper, offer, is_named=is_named)
-        has_room = self._answers.apply(keeper, offer, now) and not self._is_too_large(offer)
-        took_bundles = has_room or not offer.bundles
+        bundles = [wire.parse_bundle(each.raw) for each in offer.bundles]
+        spans = _spans_of(bundles)
+        has_room = self._answers.apply(keeper, offer, now, spans)
+        took_bundles = (has_room and not self._is_too_large(bundles)) or not bundles
         if offer.bundles and took_bundles:
             # Before, to hold back these bundles, and after, to release what they make complete.
             self._keep_order(now)
-            took_bundles = self._receive(keeper, offer, now, is_named=is_named)
+            took_bundles = self._receive(keeper, offer, spans, now, is_named=is_named)
             self._keep_order(now)
         for question in offer.questions:
             state = self._replica.backlog.streams.get(question.stream)
@@ -93,12 +104,13 @@ class Offers:
             took_bundles=took_bundles,
             shape=self._shape_for(keeper, is_named=is_named) if offer.is_greeting else None,
         )
+        if bucket.level < bucket.burst / 2:
+            answer = attrs.evolve(answer, room=0)  # a rejected call would make it start over
         self._wake()
         return pack_answer(answer)
 
-    def _is_too_large(self, offer: Offer) -> bool:
+    def _is_too_large(self, bundles: Sequence[Bundle]) -> bool:
         """Whether a large page could overflow the backlog. The keeper then sends small ones."""
-        bundles = [wire.parse_bundle(each.raw) for each in offer.bundles]
         size = sum(max(len(each.raw), each.body_bytes) for each in bundles)
         if size <= PAGE_BYTES or len(bundles) == 1:
             return False
@@ -110,14 +122,20 @@ class Offers:
         keepers = self._shape.keepers if can_inquire else ()
         return attrs.evolve(self._shape, is_named=is_named, keepers=keepers)
 
-    def _receive(self, keeper: NodeId, offer: Offer, now: float, *, is_named: bool) -> bool:
-        streams = self._replica.backlog.streams
-        known_count = len(streams)
+    def _receive(
+        self, keeper: NodeId, offer: Offer, spans: SeqSets[Process], now: float, *, is_named: bool
+    ) -> bool:
+        answers = self._answers
+        footprint = answers.footprint(spans)
+
+        def before_adding(verified: list[Bundle]) -> None:
+            answers.before_adding(offer, _spans_of(verified), now)
+
         try:
-            result = self._parcels.receive(keeper, offer.bundles, now, is_from_keeper=True)
+            result = self._parcels.receive(keeper, offer.bundles, now, before_adding=before_adding)
         finally:
             if not is_named:  # a named keeper can have the streams of any number of publishers
-                self._answers.charge_streams(keeper, len(streams) - known_count, now)
+                answers.charge(keeper, answers.footprint(spans) - footprint, now)
         return result is not None
 
     def _authorize(self, keeper: NodeId, offer: Offer, *, is_named: bool) -> Offer:
@@ -142,6 +160,12 @@ class Offers:
         policy = self._driver.policy
         processes = ((key, epoch) for key, epoch in self._named.items() if epoch <= started_by_ms)
         return any(map(policy.may_relay, filter(None, map(self._live_id, processes))))
+
+    def has_outbox(self, stream: Process) -> bool:
+        """Whether the publisher of a stream is live, and keeps declared work."""
+        member = self._driver.members.get(stream[0])
+        handlers = member.record.handlers if member and self._live_id(stream) else ()
+        return OUTBOX_HANDLER in handlers
 
     def is_kept(self, stream: Process, since: tuple[int, int] | None = None) -> bool:
         """Whether a keeper offers these messages again, or reports them, if the group stops.

@@ -19,7 +19,7 @@ from plumtree_quic.messages.keepers import (
 )
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.groups.replica import ROOM_SHARE, Replica
-from plumtree_quic.proto.groups.sets import size_of
+from plumtree_quic.proto.groups.sets import SeqSets, size_of
 from plumtree_quic.rates import TokenBucket
 
 # Several keepers can be told of the same room, so their bundles are refused beyond this share.
@@ -28,6 +28,8 @@ FULL_SHARE = 0.75
 RANGES_PER_S = 1.0
 RANGES_BURST = 100_000.0
 STREAM_COST = 10
+# For a gap between offered bundles. A backlog can have one after each of a million jobs.
+GAP_COST = 0.08
 # For each stream. Every message is compared with all of its stream's marks.
 MAX_MARKS = 256
 
@@ -43,9 +45,17 @@ def restrict(offer: Offer, may_speak_for: Callable[[Process], bool]) -> Offer:
     )
 
 
+def _touches(spans: SeqSets[Process], stream: Process, span: Range) -> bool:
+    return stream in spans and spans[stream].overlaps(span[0] - 1, span[1] + 1)
+
+
 @attrs.define(eq=False, repr=False)
 class Answers:
-    """For each restricted offer, call `apply`, pass on its bundles, and then call `answer`."""
+    """For each restricted offer, call `apply`, pass on its bundles, and then call `answer`.
+
+    `spans` are the sequence numbers of bundles. The `done` ranges that overlap or touch a bundle
+    cost no budget, because they end up in one range with it. They are applied only with the bundle.
+    """
 
     _replica: Replica
     _concurrency: int
@@ -53,21 +63,35 @@ class Answers:
         factory=lambda: defaultdict(lambda: TokenBucket(RANGES_PER_S, RANGES_BURST))
     )
 
-    def apply(self, keeper: NodeId, offer: Offer, now: float) -> bool:
+    def apply(
+        self, keeper: NodeId, offer: Offer, now: float, spans: SeqSets[Process] | None = None
+    ) -> bool:
         """Apply what the keeper knows. Return whether there is room for its bundles."""
         replica = self._replica
         replica.witnesses.on_offer(keeper, offer.confirms, now, has_marks=offer.has_marks)
         replica.set_barriers(keeper, offer.barriers, now)
         for stream, ranges in offer.done:
-            if self._may_remember(keeper, stream, ranges, now):
-                replica.share_done(stream, ranges, now)
+            others = [each for each in ranges if not (spans and _touches(spans, stream, each))]
+            if others and self._may_remember(keeper, stream, others, now):
+                replica.share_done(stream, others, now)
         self._apply_marks(keeper, offer.marks, now)
         is_overdrawn = not self._budgets[keeper.identity].take(now, 0)
         return replica.room(FULL_SHARE) > 0 and not is_overdrawn
 
-    def charge_streams(self, keeper: NodeId, count: int, now: float) -> None:
-        """Note how many streams a keeper's bundles have added."""
-        self._budgets[keeper.identity].spend(count * STREAM_COST, now)
+    def before_adding(self, offer: Offer, spans: SeqSets[Process], now: float) -> None:
+        """Apply the results that belong to bundles which are authentic, and about to be added."""
+        for stream, ranges in offer.done:
+            if attached := [each for each in ranges if _touches(spans, stream, each)]:
+                self._replica.share_done(stream, attached, now)
+
+    def footprint(self, spans: SeqSets[Process]) -> float:
+        """Return the cost of what the replica remembers about these streams."""
+        states = filter(None, map(self._replica.backlog.streams.get, spans))
+        return sum(STREAM_COST + GAP_COST * len(state.received) for state in states)
+
+    def charge(self, keeper: NodeId, cost: float, now: float) -> None:
+        """Note by how much a keeper's bundles have changed the `footprint`."""
+        self._budgets[keeper.identity].spend(max(0.0, cost), now)
 
     def _may_remember(
         self, keeper: NodeId, stream: Process, ranges: Sequence[Range], now: float
@@ -139,13 +163,11 @@ class Answers:
         held = Intervals.of(state.received.within(first, last))
         for declined in state.declined.within(first, last):
             held.remove(*declined)
-        done = state.done.within(first, last)
         return Progress(
             stream=stream,
             first=first,
             last=last,
             held=tuple(held.ranges()),
-            done=tuple(done),
-            # Old dropped ranges are merged, and can then span pending messages.
-            dropped=tuple(span for each in done for span in state.dropped.within(*each)),
+            done=tuple(state.done.within(first, last)),
+            dropped=tuple(state.dropped.within(first, last)),
         )

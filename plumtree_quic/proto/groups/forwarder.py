@@ -17,7 +17,7 @@ from plumtree_quic.proto.groups.sets import SeqSets
 SLICE_MESSAGES = 1_000
 # Gossip and the next report have this long before a bundle is forwarded to a replica that lacks it.
 FORWARD_DELAY_S = 1.0
-# Replicas reject older forwarded bundles.
+# Replicas reject older forwarded bundles, except in a durable group while their signer is valid.
 MAX_BACKLOG_AGE_S = 86_400.0
 # A forwarded bundle that the peer still lacks is sent again after this.
 REFORWARD_INTERVAL_S = 30.0
@@ -87,6 +87,10 @@ class Forwarder:
         """Examine every parcel again, because the policy has changed."""
         self._examined.clear()
 
+    def on_late_parcel(self, parcel: Parcel) -> None:
+        """Note a parcel that has arrived after later ones, whose search may have passed it."""
+        self._examined.remove(parcel.stream, [(parcel.first, parcel.last)])
+
     def finish_page(self, sent_at: float, now: float, *, is_delivered: bool) -> None:
         """Note the outcome of a report, and queue its page again if it was not delivered."""
         if self._page:
@@ -110,19 +114,19 @@ class Forwarder:
         for stream, state in sorted(backlog.streams.items(), key=lambda item: item[0][1]):
             seq = state.parcels.held.lowest
             while seq:
-                received = self._received[stream]
                 examined = self._examined[stream]
-                while (end := max(received.end_of(seq), examined.end_of(seq))) >= seq:
-                    seq = end + 1
+                seq = examined.end_of(seq) + 1
                 parcel = next(state.parcels.between(seq, state.parcels.held.highest), None)
-                if parcel is None or parcel.arrived_at > self._arrived_by:
+                if parcel is None:
                     break
-                # Include the numbers before the parcel if possible, which keeps the set compact.
-                if seq < parcel.first and not state.received.covers(seq, parcel.first):
-                    seq = parcel.first
-                    continue
-                examined.add(seq, parcel.last)
-                yield parcel
+                # Including the numbers before the parcel keeps the set compact.
+                if (end := self._received[stream].end_of(max(seq, parcel.first))) >= parcel.last:
+                    examined.add(seq, min(end, state.parcels.held.highest))
+                elif parcel.arrived_at > self._arrived_by:
+                    break
+                else:
+                    examined.add(seq, parcel.last)
+                    yield parcel
 
     def _offer(self, parcel: Parcel, peer: NodeId) -> None:
         """Queue a parcel if the peer lacks a message in it that the policy lets it read."""

@@ -1,14 +1,22 @@
 """A replica's side of the exchange with keepers: its limits, and what it reports as dropped."""
 
+import attrs
 import pytest
 
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages.groups import MAX_REPORT_RANGES, Mark, Report, Suspicion
+from plumtree_quic.messages.groups import (
+    MAX_REPORT_RANGES,
+    ForwardedBundle,
+    Mark,
+    Report,
+    Suspicion,
+)
 from plumtree_quic.messages.keepers import Offer, Question
-from plumtree_quic.proto.groups import answers, backlog, replica
+from plumtree_quic.proto.groups import answers, replica
 from plumtree_quic.proto.groups.answers import Answers
 from plumtree_quic.proto.groups.backlog import Declined
 from plumtree_quic.proto.groups.replica import Replica
+from plumtree_quic.proto.groups.sets import SeqSets
 from tests.proto.groups.test_replica import (
     STREAM,
     A,
@@ -114,7 +122,6 @@ def test_pending_messages_between_dropped_ones_do_not_count_as_dropped():
     replicas = pair(2 * MAX_REPORT_RANGES - 20)
     replicas[A].receive(parcel(1, 1, stream=other), 1.0)
     replicas[A].share_done(other, [(1, 1)], 1.0)
-    # With two streams in the report, each has space for only half of the dropped ranges.
     for entry in list(replicas[A].backlog.entries)[::2]:
         entry.is_dropped = True
         replicas[A]._mark_done(entry, 1.0)
@@ -124,13 +131,90 @@ def test_pending_messages_between_dropped_ones_do_not_count_as_dropped():
     assert progress_of(replicas[B], 20).dropped == tuple((seq, seq) for seq in range(1, 20, 2))
 
 
-def test_pending_message_is_not_reported_as_dropped_when_old_ranges_are_merged(monkeypatch):
-    monkeypatch.setattr(backlog, "MAX_DROPPED_RANGES", 4)
+def test_merging_old_dropped_ranges_spares_pending_messages_and_recent_results():
     target = alone()
-    for seq in range(1, 10, 2):
-        target.backlog.mark_dropped(STREAM, seq, seq)
-        target.backlog.mark_done(STREAM, seq, seq)
-    assert progress_of(target, 3).dropped == ((1, 1), (3, 3))
+    for seq in range(1, 41):
+        if seq % 2:
+            target.backlog.mark_dropped(STREAM, seq, seq)
+        if seq != 4:
+            target.backlog.mark_done(STREAM, seq, seq)
+    target.backlog.trim_dropped(3)
+    assert progress_of(target, 40).dropped == ((1, 3), (5, 35), (37, 37), (39, 39))
+
+
+@pytest.mark.parametrize("loses_reports", [False, True])
+def test_other_replicas_learn_exactly_which_messages_were_dropped(loses_reports):
+    replicas = pair(6_000)
+    streams = (STREAM, EVIL_STREAM)
+    replicas[A].receive(parcel(1, 900, stream=EVIL_STREAM), 1.0)
+    for entry in list(replicas[A].backlog.entries):
+        entry.is_dropped = entry.seq % 3 == 0
+        replicas[A]._mark_done(entry, 1.0)
+    for step in range(40):
+        exchange(replicas, 1.5 + step / 2, lambda each: loses_reports and each.counter % 3 == 0)
+    for stream, count in zip(streams, (6_000, 900), strict=True):
+        state = replicas[B].backlog.streams[stream]
+        assert state.done.ranges() == [(1, count)]
+        assert state.dropped.ranges() == [(seq, seq) for seq in range(3, count + 1, 3)]
+
+
+def test_durable_group_lists_every_failure_of_a_full_backlog():
+    target = Replica(Members(A), 1, 30_000, 1 << 20, 100.0, is_durable=True)
+    target.receive(parcel(1, 30_000), 0.0)
+    for entry in list(target.backlog.entries):
+        entry.is_dropped = entry.seq % 2 == 1
+        target._mark_done(entry, 1.0)
+    target.advance(2.0)
+    assert progress_of(target, 4).dropped == ((1, 1), (3, 3))
+
+
+@pytest.mark.parametrize("is_durable", [False, True])
+def test_only_a_plain_group_gives_up_on_work_that_has_waited_for_a_day(is_durable):
+    target = alone(is_durable=is_durable)
+    target.receive(parcel(1, 5), 0.0)
+    target.advance(100_000.0)
+    assert target.counts["abandoned"] == (0 if is_durable else 5)
+
+
+def test_results_within_bundles_are_applied_without_any_budget():
+    target = alone()
+    served = Answers(target, 1)
+    served.charge(API, answers.RANGES_BURST, 1.0)
+    spans = SeqSets()
+    spans.add(STREAM, [(10, 19)])
+    offer = Offer(receiver_epoch=1, done=((STREAM, ((1, 2), (5, 9), (12, 12), (30, 30))),))
+    assert served.apply(API, offer, 1.0, spans)
+    assert progress_of(target, 40).done == ()
+    served.before_adding(offer, spans, 1.0)
+    assert progress_of(target, 40).done == ((5, 9), (12, 12))
+
+
+def test_budget_allows_a_gap_after_each_of_a_million_jobs_but_not_many_more():
+    target = alone()
+    served = Answers(target, 1)
+    spans = SeqSets()
+    spans.add(STREAM, [(1, 1)])
+    target.skip(STREAM, 1, 1, 1.0)
+    before = served.footprint(spans)
+    for seq in range(3, 2_003, 2):
+        target.skip(STREAM, seq, seq, 1.0)
+    cost = served.footprint(spans) - before
+    served.charge(API, 1_000 * cost, 1.0)
+    assert served.apply(API, Offer(receiver_epoch=1), 1.0)
+    served.charge(API, 500 * cost, 1.0)
+    assert not served.apply(API, Offer(receiver_epoch=1), 1.0)
+
+
+def test_parcel_that_fills_a_gap_is_forwarded():
+    replicas = pair(1)
+    (peer,) = replicas[A].peers.values()
+    forwarded = []
+    for seq in (3, 9, 6):
+        late = attrs.evolve(parcel(seq, seq), bundles=(ForwardedBundle(API, (), b"%d" % seq),))
+        replicas[A].receive(late, 1.0)
+        peer.queue_parcels(replicas[A].backlog, 1.0, 1.0)
+        forwarded += [each.raw for each in peer.forwarder.pop_page(replicas[A].backlog, B, 1.0)]
+    assert forwarded == [b"3", b"9", b"6"]
 
 
 def test_durable_group_remembers_a_limited_number_of_idle_streams(monkeypatch):
