@@ -17,7 +17,8 @@ PAGE = ROOT / "docs" / "api.md"
 # Every public name belongs to one of these groups, which are in page order.
 GROUPS = {
     "A node": "Node Delegate",
-    "Messages": "Message MessageId Topic Subscription OrderedSubscription Gap Receipt Coverage",
+    "Messages": "Message MessageId Topic Subscription OrderedSubscription Gap Receipt Coverage "
+    "FailedMessage",
     "Requests": "Request Reply",
     "Shared maps": "SharedMap SharedMapEntry",
     "The cluster": "NodeId Member MemberState Peer Branch Health HealthStatus ClusterEvent Loss",
@@ -29,7 +30,7 @@ GROUPS = {
     "Errors": "PlumtreeError ConfigError CredentialsError LocalProtocolError MessageTooLarge "
     "NodeClosed NotAllowed RemoteProtocolError WireError IdentityError IdentityConflict LinkError "
     "NoHandler HandlerBusy JoinError RemoteError TimedOut ReplyLost NotCovered StoreError "
-    "InvalidPayload GiveUp MapNotReady MapFull",
+    "OutboxFull InvalidPayload GiveUp MapNotReady MapFull",
 }
 # Names that are imported from submodules, each with the page that runs their examples, if any.
 SUBMODULES = {
@@ -52,6 +53,7 @@ SUBMODULES = {
         "ACKED_RUNS_MAX",
         None,
     ),
+    "plumtree_quic.store.outbox": ("OutboxStore OutboxRow OutboxContents", None),
 }
 MODULE_OF = dict.fromkeys(plumtree_quic.__all__, "plumtree_quic") | {
     name: module for module, (names, _) in SUBMODULES.items() for name in names.split()
@@ -98,8 +100,8 @@ SAME_METHODS = {
     "BlockingNode": ["Node"],
     "AsyncClient": ["Client"],
     "BlockingNet": ["Net"],
-    "MemoryStore": ["MessageStore", "KeyStore", "ChainStore", "LedgerStore"],
-    "SqliteStore": ["MessageStore", "KeyStore", "ChainStore", "LedgerStore"],
+    "MemoryStore": ["MessageStore", "KeyStore", "ChainStore", "LedgerStore", "OutboxStore"],
+    "SqliteStore": ["MessageStore", "KeyStore", "ChainStore", "LedgerStore", "OutboxStore"],
 }
 # Expansions of type aliases and type variables.
 TYPES = {
@@ -132,7 +134,7 @@ modules are private, and can change in any release.
 | --- | --- |
 | `plumtree_quic`, `plumtree_quic.errors`, `plumtree_quic.testing` | Everything in `__all__` |
 | `plumtree_quic.typed` | Everything in `__all__` |
-| `plumtree_quic.store.contract` | Everything in `__all__`, for writing your own store |
+| `plumtree_quic.store.contract`, `plumtree_quic.store.outbox` | Everything in `__all__`, for writing your own store |
 | `plumtree_quic.store.memory`, `plumtree_quic.store.sqlite` | Everything in `__all__` |
 | `plumtree_quic.admin.exits` | `exit_status` |
 | `plumtree_quic.admin.metrics` | `NodeMetrics`, `render` |

@@ -176,7 +176,7 @@ this if the clock was set back. |
 counters](#loss-counters). |
 | `subscriber.retry`, `subscriber.dead_letter`, `payload.invalid`, `group.foreign`, \
 `group.split`, `group.key_mismatch`, `group.suspect`, `group.poison`, `group.given_back`, \
-`group.deserted`, `group.unserved`, `group.unkept`, `group.forgotten` | See \
+`group.deserted`, `group.unserved`, `group.unkept`, `group.forgotten`, `group.failed` | See \
 [Workers](groups.md). |
 | `subscriber.error`, `subscriber.key_error`, `subscriber.blocking`, `subscription.pattern`, \
 `handler.error`, `handler.blocking`, `handler.overdue`, `delegate.error` | Fix your \

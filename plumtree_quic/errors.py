@@ -306,6 +306,18 @@ class StoreError(PlumtreeError):
     """The store is unusable, or it rejected a subscription name."""
 
 
+class OutboxFull(StoreError):
+    """The outbox has no room for more work of a declared group. Nothing was sent.
+
+    Example::
+
+        try:
+            await node.broadcast(b"420", "charges")
+        except OutboxFull as error:
+            print("try again later:", error)
+    """
+
+
 # Subclasses TimeoutError for compatibility: in version 0.1, a failed handler caused a timeout.
 class RemoteError(PlumtreeError, TimeoutError):
     """The remote handler raised an exception, or its reply was too large or not bytes.

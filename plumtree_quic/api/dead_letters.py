@@ -69,6 +69,20 @@ def replay_headers(letter: Message) -> dict[str, str]:
     }
 
 
+def retry_headers(job: Message, group: str) -> dict[str, str]:
+    """Return the headers with which a group's failed job is published again."""
+    headers = job.headers
+    if SOURCE_TOPIC_HEADER in headers:
+        return dict(headers)  # a dead letter's `replay.` headers describe the original message
+    count = headers.get("replay.count", "0")
+    return {
+        **headers,
+        "replay.id": headers.get("replay.id", str(job.id)[-MAX_ID_BYTES:]),
+        "replay.count": str(int(count) + 1 if _REPLAY_COUNT.fullmatch(count) else 1),
+        REPLAY_GROUP_HEADER: group,
+    }
+
+
 def replay_filter(topics: str | Collection[str]) -> PatternTree[bool]:
     """Compile the topics to which dead letters may be replayed. Raises ConfigError."""
     entries = [topics] if isinstance(topics, str) else topics

@@ -46,6 +46,17 @@ def seconds_field(default: float, low: float, high: float, *, or_zero: bool = Fa
     return number_field(default, low, high, "s", or_zero=or_zero)
 
 
+def optional_seconds_field(low: float, high: float) -> Any:
+    """A duration in seconds that defaults to None."""
+
+    def check(_instance: object, field: "attrs.Attribute[Any]", value: object) -> None:
+        if value is not None and not (type(value) is float and low <= value <= high):
+            raise invalid_setting(field.name, value, f"{low:g} to {high:g} s, or None")
+
+    metadata = {"duration": True}
+    return attrs.field(default=None, converter=_to_float, validator=check, metadata=metadata)
+
+
 def count_field(default: int | None, low: int, high: int, *, optional: bool = False) -> Any:
     """An integer from `low` to `high`. With `optional`, None is also allowed."""
     allowed = f"{low} to {high}" + (", or None" if optional else "")

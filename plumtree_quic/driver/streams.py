@@ -1,6 +1,6 @@
 """Tells subscriptions and groups which messages a node has, and which may still arrive."""
 
-from collections.abc import Awaitable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -10,7 +10,7 @@ from plumtree_quic import wire
 from plumtree_quic.driver.partial_bundles import BundleKey
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages.signed import Range
+from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.store.contract import StoredBundle, StreamKey
 
 if TYPE_CHECKING:
@@ -127,6 +127,10 @@ class Streams:
         self._driver.core.broadcasts.count_open_gaps(now)
 
     # --- writes to the store ----------------------------------------------------------------------
+
+    def before_store(self, callback: Callable[[Bundle, NodeId], None]) -> None:
+        """Call `callback` with each bundle and its origin, just before the store's `put`."""
+        self._driver.persistence.before_store = callback
 
     def is_uncommitted(self, stream: StreamKey, seqs: Range | None = None) -> bool:
         """See `Persistence.is_uncommitted`."""

@@ -52,6 +52,15 @@ class Shape:
         return len(patterns) <= MAX_SHAPE_PATTERNS and size <= MAX_SHAPE_BYTES
 
 
+@attrs.frozen
+class Declaration:
+    """The arguments of `Node.keep_for`."""
+
+    name: str
+    topics: tuple[str, ...]
+    replicas: tuple[str, ...]
+
+
 class Question(NamedTuple):
     """Asks what has become of some messages."""
 
@@ -80,9 +89,10 @@ class Offer:
         has_store: whether it is able to keep the messages of other publishers.
         has_marks: whether it wants to hear of taken-over messages before they start.
         confirms: the counter of the last answer that it has received.
-        former_ids: the instances of its identity that have published from its store.
+        former_ids: instances of its identity that have published from its store.
         barriers: for each publisher, the oldest message that it has yet to send.
-        done, marks: in a greeting, what it has learned from earlier replicas.
+        done, marks: in a greeting, what it has learned from earlier replicas. Before or with
+            bundles, `done` has their finished messages.
     """
 
     receiver_epoch: int
@@ -138,6 +148,7 @@ class SavedLedger:
     """A ledger in a keeper's store.
 
     Attributes:
+        done: as much of it as 0.4.0 accepts. The ledger is followed by the whole set.
         unlisted_count: how many pending messages did not fit in `pending`.
         local_replica: the keeper's own process, while that is a replica. It has crashed if a later
             process reads this.

@@ -10,6 +10,8 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.store.contract import Page, StreamKey
 
+__all__ = ["OutboxContents", "OutboxRow", "OutboxStore"]
+
 
 class OutboxRow(NamedTuple):
     """Describes a bundle in an outbox.
@@ -35,16 +37,16 @@ class OutboxRow(NamedTuple):
     def of(cls, bundle: Bundle, origin: NodeId, *, is_own: bool) -> "OutboxRow":
         """Describe a bundle."""
         return cls(
-            origin,
-            bundle.epoch,
-            bundle.first,
-            bundle.last,
-            is_own,
-            len(bundle.raw),
-            bundle.signed_at,
-            bundle.key_id,
-            bundle.topic_key_ids,
-            bundle.chunk_range if bundle.is_chunk else None,
+            origin=origin,
+            epoch=bundle.epoch,
+            first=bundle.first,
+            last=bundle.last,
+            is_own=is_own,
+            size=len(bundle.raw),
+            signed_at=bundle.signed_at,
+            key_id=bundle.key_id,
+            topic_key_ids=bundle.topic_key_ids,
+            large=bundle.chunk_range if bundle.is_chunk else None,
         )
 
 

@@ -3,7 +3,8 @@
 Each `read_` function raises WireError if its input is malformed.
 """
 
-from collections.abc import Iterable
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from plumtree_quic.config.patterns import Topic
@@ -11,6 +12,7 @@ from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages import keepers
+from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keepers import (
     Answer,
     Inquiry,
@@ -24,6 +26,8 @@ from plumtree_quic.wire import groups, values
 from plumtree_quic.wire.calls import MAX_HANDLER_NAME_BYTES
 from plumtree_quic.wire.groups import read_process, read_rows
 from plumtree_quic.wire.values import MAX_SEQ, read_array, read_flag, read_integer, read_ranges
+
+_PIECE_BYTES = 65_536
 
 
 def pack_offer(offer: Offer) -> bytes:
@@ -109,7 +113,7 @@ def read_inquiry(data: bytes) -> Inquiry:
     return Inquiry(
         handler=values.read_text(fields[0], MAX_HANDLER_NAME_BYTES),
         identity=groups.read_node_id(fields[1]),
-        replicas=_read_patterns(fields[2]),
+        replicas=read_patterns(fields[2]),
         questions=tuple(map(_read_question, read_rows(fields[3], keepers.MAX_QUESTIONS, 4))),
     )
 
@@ -125,8 +129,8 @@ def read_claim(data: bytes) -> tuple[Progress, ...]:
     return tuple(map(_read_progress, read_rows(fields[0], keepers.MAX_QUESTIONS, 7)))
 
 
-def pack_ledger(saved: SavedLedger) -> bytes:
-    """Encode a ledger."""
+def pack_ledger(saved: SavedLedger, sets: Sequence[Mapping[Process, Intervals]] = ()) -> bytes:
+    """Encode a ledger, and the whole sets of its done and dropped messages."""
     fields = (
         saved.handler,
         str(saved.identity),
@@ -136,6 +140,7 @@ def pack_ledger(saved: SavedLedger) -> bytes:
         saved.unlisted_count,
         groups.pack_marks(saved.marks),
         [] if saved.local_replica is None else [saved.local_replica],
+        *map(pack_whole_set, sets),
     )
     return values.pack(fields)
 
@@ -159,6 +164,34 @@ def read_ledger(data: bytes) -> SavedLedger:
         marks=groups.read_marks(fields[6]),
         local_replica=next(map(read_process, read_rows(fields[7], 1, 2)), None),
     )
+
+
+def read_ledger_sets(data: bytes) -> list[dict[Process, Intervals]]:
+    """Decode the sets that follow a ledger. There are none if 0.4.0 has written it."""
+    return list(map(read_whole_set, values.unpack_array(data, 8)[8:10]))
+
+
+def pack_whole_set(sets: Mapping[Process, Intervals]) -> list[object]:
+    """Prepare any number of ranges for a store, in pieces that `unpack_array` accepts."""
+    rows: list[object] = []
+    for stream, seqs in sets.items():
+        data = seqs.to_bytes()
+        rows += [
+            (*stream, data[at : at + _PIECE_BYTES]) for at in range(0, len(data), _PIECE_BYTES)
+        ]
+    return [rows[at : at + values.MAX_ITEMS] for at in range(0, len(rows), values.MAX_ITEMS)]
+
+
+def read_whole_set(value: object) -> dict[Process, Intervals]:
+    """Reverse `pack_whole_set`."""
+    pieces = defaultdict(list)
+    for page in read_array(value, values.MAX_ITEMS):
+        for row in read_rows(page, values.MAX_ITEMS, 3):
+            pieces[read_process(row)].append(values.read_bytes(row[2], 1, _PIECE_BYTES))
+    try:
+        return {stream: Intervals.from_bytes(b"".join(each)) for stream, each in pieces.items()}
+    except ValueError:
+        raise WireError("invalid ranges in a ledger")
 
 
 def pack_node_ids(node_ids: Iterable[NodeId]) -> bytes:
@@ -189,24 +222,34 @@ def _read_progress(row: tuple[Any, ...]) -> Progress:
 
 
 def _pack_shape(shape: Shape) -> tuple[object, ...]:
-    topics = [(str(each), isinstance(each, Topic)) for each in shape.topics]
-    fields = (topics, list(map(str, shape.replicas)), shape.is_named)
+    fields = (pack_topics(shape.topics), list(map(str, shape.replicas)), shape.is_named)
     return (*fields, list(map(str, shape.keepers))) if shape.keepers else fields
 
 
 def _read_shape(row: tuple[Any, ...]) -> Shape:
-    max_count = keepers.MAX_SHAPE_PATTERNS
+    topics = read_topics(row[0])
+    replicas = read_patterns(row[1])
+    named = read_patterns(row[3]) if len(row) > 3 else ()
+    _check_size((*topics, *replicas, *named))
+    return Shape(topics, replicas, read_flag(row[2]), named)
+
+
+def pack_topics(topics: Iterable[str]) -> list[tuple[str, bool]]:
+    """Prepare topics and patterns for `values.pack`."""
+    return [(str(each), isinstance(each, Topic)) for each in topics]
+
+
+def read_topics(value: object) -> tuple[str, ...]:
+    """Reverse `pack_topics`."""
     topics = []
-    for text, is_literal, *_ in read_rows(row[0], max_count, 2):
+    for text, is_literal, *_ in read_rows(value, keepers.MAX_SHAPE_PATTERNS, 2):
         topic = values.read_text(text, keepers.MAX_SHAPE_BYTES)
         topics.append(Topic(topic) if read_flag(is_literal) else topic)
-    replicas = _read_patterns(row[1])
-    named = _read_patterns(row[3]) if len(row) > 3 else ()
-    _check_size((*topics, *replicas, *named))
-    return Shape(tuple(topics), replicas, read_flag(row[2]), named)
+    return tuple(topics)
 
 
-def _read_patterns(value: object) -> tuple[str, ...]:
+def read_patterns(value: object) -> tuple[str, ...]:
+    """Read identity patterns."""
     items = read_array(value, keepers.MAX_SHAPE_PATTERNS)
     patterns = tuple(values.read_text(each, keepers.MAX_SHAPE_BYTES) for each in items)
     _check_size(patterns)

@@ -36,6 +36,7 @@ MODULES = {
     "plumtree_quic": (),
     "plumtree_quic.errors": (),
     "plumtree_quic.store.contract": (),
+    "plumtree_quic.store.outbox": (),
     "plumtree_quic.store.memory": (),
     "plumtree_quic.store.sqlite": (),
     "plumtree_quic.testing": (),

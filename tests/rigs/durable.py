@@ -22,6 +22,12 @@ def key_of(message):
     return str(number_of(message) % KEYS)
 
 
+class StoreWithoutOutbox(MemoryStore):
+    """Like a custom store that was written for 0.4.0."""
+
+    put_outbox_row = None
+
+
 class Shop:
     """`calls` has the numbers of the finished calls, in order. Each call takes `call_s`."""
 

@@ -65,7 +65,7 @@ class Acceptance:
     ) -> tuple[str, list[KeptGroup]]:
         """Return a reason, and the groups to ask. Every identity that counts must accept."""
         self._check_running()
-        self._keeper.flush()
+        self._keeper.holdings.flush()
         directory = self._keeper.directory
         for handler, identity in sorted(directory.unknown | directory.refused):
             if handler.split(":")[1] == name and counts(identity):
@@ -96,5 +96,5 @@ class Acceptance:
     def _is_evicted(self, messages: _Messages) -> bool:
         """A message that is still buffered is not retained either, but has not been seen yet."""
         stream, first, last = messages
-        is_retained = self._streams.retained(stream).covers(first, last)
+        is_retained = self._keeper.holdings.archive.has(stream, (first, last))
         return not is_retained and self._streams.last_seen().get(stream, 0) >= last

@@ -1,9 +1,10 @@
-"""Reads the messages that a keeper retains, from its store or its message cache."""
+"""Reads the messages that a keeper retains, from its outbox, store or message cache."""
 
 import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
 from math import inf
 
 import attrs
@@ -12,13 +13,14 @@ from plumtree_quic import wire
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.driver.streams import Streams
 from plumtree_quic.errors import WireError
+from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keys import KeyRef
 from plumtree_quic.messages.signed import Bundle, Range
+from plumtree_quic.node.keepers.outbox import Outbox
 from plumtree_quic.proto.broadcast import cache
 from plumtree_quic.proto.groups.forwarder import MAX_BACKLOG_AGE_S
-from plumtree_quic.proto.groups.sets import SeqSets
 from plumtree_quic.proto.keepers.ledger import TopicIndex
 from plumtree_quic.proto.keepers.retention import Retention, Stamp
 from plumtree_quic.store import memory
@@ -35,12 +37,14 @@ class Archive:
     """The retained messages. Call `count` for each new bundle, on any topic.
 
     Attributes:
+        outbox: the store's outbox, if it has one.
         read_failed_at: when a read from the store last failed.
     """
 
     _streams: Streams
     _store: MessageStore | None
     _config: PlumtreeConfig
+    outbox: Outbox | None = None
     read_failed_at: float = -inf
     _message_count: int = 0
     _byte_count: int = 0
@@ -85,40 +89,65 @@ class Archive:
             bytes=self._byte_count - later_count * bytes_per_message,
         )
 
+    def used(self, stream: Process, seq: int) -> float:
+        """Return the share of its time or space that a message has used, from 0 to 1."""
+        share = self.retention.used(stream, seq, self.now())
+        return share if self.outbox is None else min(share, self.outbox.used(stream, seq))
+
+    def age_s(self, stream: Process, seq: int) -> float:
+        """Return the age of a message, or 0 if it is unknown."""
+        row = self.outbox and self.outbox.row(stream, seq)
+        since = row.signed_at / 1000 if row else self.retention.arrived_at(stream, seq)
+        return 0.0 if since is None else max(0.0, time.time() - since)
+
     def trim(self) -> None:
         """Forget what is known of evicted messages."""
+
+        def has_any(stream: Process, span: Range) -> bool:
+            return self._held(stream).overlaps(*span) or self.retained(stream).overlaps(*span)
+
         self.retention.trim(lambda stream: self.retained(stream).lowest)
-        self._large = {
-            (stream, span) for stream, span in self._large if self.retained(stream).overlaps(*span)
-        }
-        self._private = {
-            key: span
-            for key, span in self._private.items()
-            if self.retained(key[0]).overlaps(*span)
-        }
+        self._large = {each for each in self._large if has_any(*each)}
+        self._private = {key: span for key, span in self._private.items() if has_any(key[0], span)}
 
     # --- contents ---------------------------------------------------------------------------------
 
     def streams(self) -> list[Process]:
-        """Return the streams that may have retained messages."""
-        return list(self._streams.last_seen())
+        """Return the streams that may have messages."""
+        outbox_streams = self.outbox.streams() if self.outbox else ()
+        return list(dict.fromkeys([*self._streams.last_seen(), *outbox_streams]))
+
+    def origin_of(self, stream: Process) -> NodeId | None:
+        """Return a stream's publisher, if it is known."""
+        origin = self.outbox.origin_of(stream) if self.outbox else None
+        return origin or self._streams.origin_id(stream[0])
 
     def retained(self, stream: Process) -> Intervals:
-        """Return the messages of a stream that this node has."""
+        """Return the messages of a stream that are in the store or the cache."""
         return self._streams.retained(stream)
 
+    def _held(self, stream: Process) -> Intervals:
+        return self.outbox.held(stream) if self.outbox else Intervals()
+
+    def has(self, stream: Process, span: Range) -> bool:
+        """Whether this node has all of these messages."""
+        gaps = self._held(stream).missing(*span)
+        return not gaps or all(self.retained(stream).covers(*gap) for gap in gaps)
+
     def available(self, stream: Process) -> Intervals:
-        """Like `retained`, but without the messages that replicas would reject as too old."""
+        """Return a set that has those of the pending messages that can still be offered."""
         seqs = self.retained(stream)
         if (first := self.retention.first_acceptable(stream, self.now())) > 1 and seqs:
             seqs.remove(1, int(min(first - 1, seqs.highest)))
+        if self.outbox is not None:
+            self.outbox.add_available(stream, seqs)
         return seqs
 
     def deliverable(self, stream: Process, lacks_key: Callable[[KeyRef, str], bool]) -> Intervals:
         """Like `available`, but without the messages that lack a chunk, or may lack their key."""
         seqs = self.available(stream)
         for each, span in self._large:
-            if each == stream and not seqs.covers(*span):
+            if each == stream and not self.has(stream, span):
                 seqs.remove(*span)
         for (each, key_id, topic), span in self._private.items():
             if each == stream and lacks_key((stream[0], key_id), topic):
@@ -138,7 +167,7 @@ class Archive:
             if bundle.first != first:
                 index[stream, None].add(bundle.first, bundle.last)
             # A message that is still being sent must not be offered.
-            is_complete = self.retained(stream).covers(first, last)
+            is_complete = self.has(stream, (first, last))
             if is_complete or bundle.last == last:
                 index[stream, bundle.topics[0]].add(first, first)
                 if not is_complete:
@@ -150,24 +179,24 @@ class Archive:
                 for seq, topic in enumerate(wire.topics_of(bundle), bundle.first):
                     index[stream, topic].add(seq, seq)
 
-    async def scan(self, stream: Process, seqs: Intervals) -> AsyncIterator[TopicIndex]:
-        """Yield indexes of these messages, except those that replicas would reject as too old."""
+    async def scan(self, stream: Process, seqs: Intervals) -> AsyncIterator[list[StoredBundle]]:
+        """Like `read`, but in batches, and note how close the bundles are to eviction."""
         stats = self._store.stats() if self._store and seqs else {}
         bytes_per_message = stats.get("store_bytes", 0) / max(1, stats.get("store_messages", 0))
-        cutoff_ms = 1000 * (time.time() - MAX_BACKLOG_AGE_S)
-        index: TopicIndex = SeqSets()
+        retained = self.retained(stream)
+        batch = []
         count = 0
         async for stored in self.read(stream, seqs):
-            self.retention.note(stream, stored.first, self._stamp_of(stored, bytes_per_message))
-            if stored.bundle.signed_at > cutoff_ms:
-                self.index(stored.bundle, index)
+            if retained.covers(stored.first, stored.first):
+                self.retention.note(stream, stored.first, self._stamp_of(stored, bytes_per_message))
+            batch.append(stored)
             count += stored.bundle.count
             if count >= SCAN_MESSAGES:
-                yield index
-                index = SeqSets()
+                yield batch
+                batch = []
                 count = 0
                 await asyncio.sleep(0)
-        yield index
+        yield batch
 
     async def read(self, stream: Process, seqs: Intervals) -> AsyncIterator[StoredBundle]:
         """Yield the bundles with these messages, and all chunks of those that are large."""
@@ -182,14 +211,35 @@ class Archive:
             await asyncio.sleep(0)
 
     async def _read_page(self, stream: Process, first: int, last: int) -> Sequence[StoredBundle]:
-        cached = self._streams.read_cache(stream, first, last)
-        return await self._read_store(stream, first, last) if cached is None else cached
+        """Return the first bundles in a range, from either place."""
+        outbox = self.outbox
+        while outbox is not None and outbox.held(stream).overlaps(first, last):
+            # Prefer the store, which also has the bundles between the rows.
+            retained = self.retained(stream).within(first, last)
+            end = retained[0][0] - 1 if retained else last
+            if end < first or not outbox.held(stream).overlaps(first, end):
+                page = await self._read_retained(stream, first, last)
+                if usable := outbox.until_gap(stream, first, page):
+                    return usable
+                end = page[0].first - 1 if page else last  # the store has just evicted them
+            if page := await outbox.read(stream, first, end, READ_BYTES, self._run_read):
+                return page
+        return await self._read_retained(stream, first, last)
 
-    async def _read_store(self, stream: Process, first: int, last: int) -> Sequence[StoredBundle]:
+    async def _read_retained(
+        self, stream: Process, first: int, last: int
+    ) -> Sequence[StoredBundle]:
+        if (cached := self._streams.read_cache(stream, first, last)) is not None:
+            return cached
         assert self._store is not None
+        return await self._run_read(partial(self._store.read, stream, first, last, READ_BYTES))
+
+    async def _run_read(
+        self, read: Callable[[Callable[[Page], None]], None]
+    ) -> Sequence[StoredBundle]:
         pages: asyncio.Queue[Page] = asyncio.Queue()
         while True:
-            self._store.read(stream, first, last, READ_BYTES, pages.put_nowait)
+            read(pages.put_nowait)
             page = await pages.get()
             if page.kept or not page.more:
                 return page.kept

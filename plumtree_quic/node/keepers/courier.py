@@ -12,12 +12,16 @@ from plumtree_quic.driver.auth.trust import Trust
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages.groups import ForwardedBundle, Process
-from plumtree_quic.messages.keepers import Answer, Offer
+from plumtree_quic.messages.groups import MAX_REPORT_RANGES, ForwardedBundle, Process, SeqRanges
+from plumtree_quic.messages.keepers import MAX_FORMER_IDS, MAX_QUESTIONS, Answer, Offer
+from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.node.keepers.archive import Archive
+from plumtree_quic.node.keepers.own_streams import OwnStreams
 from plumtree_quic.proto.groups.forwarder import SLICE_MESSAGES
 from plumtree_quic.proto.groups.page_size import PAGE_BYTES, PageSize
+from plumtree_quic.proto.groups.sets import SeqSets
 from plumtree_quic.proto.keepers.kept_group import FIRST_CALL_TIMEOUT_S, KeptGroup
+from plumtree_quic.proto.keepers.ledger import TopicIndex
 from plumtree_quic.store.contract import StoredBundle
 
 # Keeps the calls below the replica's rate limit, however often `wake` is set.
@@ -36,6 +40,7 @@ class Courier:
 
     _group: KeptGroup
     _archive: Archive
+    _own: OwnStreams
     _trust: Trust
     _call: Call
     _is_linked: Callable[[NodeId], bool]
@@ -82,6 +87,8 @@ class Courier:
         limit = self._page_limit(member, stream, seqs.lowest)
         async for stored in self._archive.read(stream, seqs):
             bundle = stored.bundle
+            if not self._is_acceptable(bundle):
+                continue  # it would raise a false alarm at the replica
             bundle_size = _size_of(stored)
             is_full = size + bundle_size > (limit if count < SLICE_MESSAGES else PAGE_BYTES)
             if page and (is_full or count + bundle.count > group.room):
@@ -110,17 +117,55 @@ class Courier:
             return PAGE_BYTES
         return self._page_size.limit(self._rtt_s(member), time.monotonic())
 
+    def _is_acceptable(self, bundle: Bundle) -> bool:
+        outbox = self._archive.outbox
+        return outbox is None or outbox.keys.is_acceptable(bundle.key_id, bundle.signed_at)
+
+    def _chain_of(self, key_id: bytes) -> tuple[bytes, ...]:
+        outbox = self._archive.outbox
+        return self._trust.chain_of(key_id) or (outbox.keys.chain_of(key_id) if outbox else ())
+
     async def _send(self, target: Process, member: NodeId, page: list[StoredBundle]) -> bool:
-        """Make one call, and return whether the replica has taken the page."""
+        """Send a page and its finished messages, and return whether the replica has taken it."""
+        part: list[StoredBundle] = []
+        done: list[Range] = []
+        for stored in page:
+            finished = self._finished_in(stored.bundle)
+            if part and len(done) + len(finished) > MAX_REPORT_RANGES:
+                if not await self._make_call(target, member, part, _rows(part[0], done)):
+                    return False
+                part = []
+                done = []
+            while len(finished) > MAX_REPORT_RANGES:
+                excess = finished[:-MAX_REPORT_RANGES][:MAX_REPORT_RANGES]
+                if not await self._make_call(target, member, [], _rows(stored, excess)):
+                    return False
+                del finished[: len(excess)]
+            part.append(stored)
+            done += finished
+        return await self._make_call(target, member, part, _rows(part[0], done) if done else ())
+
+    def _finished_in(self, bundle: Bundle) -> list[Range]:
+        stream = (bundle.origin, bundle.epoch)
+        index: TopicIndex = SeqSets()
+        if self._group.ledger.done.inside(stream, [(bundle.first, bundle.last)]):
+            self._archive.index(bundle, index)
+        return self._group.finished_in(stream, bundle.first, index, is_own=stream in self._own)
+
+    async def _make_call(
+        self, target: Process, member: NodeId, page: list[StoredBundle], done: SeqRanges = ()
+    ) -> bool:
         group = self._group
-        if (offer := group.make_offer(target, time.monotonic())) is None:
+        # A replica ignores the streams whose publisher an offer does not list.
+        max_questions = MAX_QUESTIONS if self._own.fits_in_offer else MAX_FORMER_IDS - 1
+        if (offer := group.make_offer(target, time.monotonic(), max_questions)) is None:
             return False
-        chains = {each.bundle.key_id: self._trust.chain_of(each.bundle.key_id) for each in page}
+        chains = {key_id: self._chain_of(key_id) for key_id in {e.bundle.key_id for e in page}}
         bundles = tuple(
-            ForwardedBundle(each.origin, chains.pop(each.bundle.key_id, ()) or (), each.bundle.raw)
+            ForwardedBundle(each.origin, chains.pop(each.bundle.key_id, ()), each.bundle.raw)
             for each in page
         )
-        full_offer = attrs.evolve(offer, bundles=bundles)
+        full_offer = attrs.evolve(offer, bundles=bundles, done=done or offer.done)
         handler = group.ledger.handler
         size = sum(map(_size_of, page))
         sent_at = time.monotonic()
@@ -147,6 +192,11 @@ class Courier:
             each: seq for each, seq in self._rejected_through.items() if each in pending
         }
         self._rejected_through[stream] = last
+
+
+def _rows(stored: StoredBundle, ranges: list[Range]) -> SeqRanges:
+    stream = (stored.bundle.origin, stored.bundle.epoch)
+    return ((stream, tuple(Intervals.of(ranges).ranges())),) if ranges else ()
 
 
 def _size_of(stored: StoredBundle) -> int:

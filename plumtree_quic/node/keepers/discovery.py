@@ -7,9 +7,10 @@ because a group may name it in `keepers`. Without durable groups, none of that c
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import attrs
@@ -18,15 +19,19 @@ from plumtree_quic.api.work import GROUP_NAME
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.driver.streams import Streams
+from plumtree_quic.errors import ConfigError
 from plumtree_quic.node.rpc.builtins import Builtin
 from plumtree_quic.node.rpc.handlers import Handlers
 from plumtree_quic.node.rpc.requests import Requests
 from plumtree_quic.node.state import NodeState
 
 if TYPE_CHECKING:
+    from plumtree_quic.messages.keepers import Declaration
     from plumtree_quic.node.keepers.acceptance import Acceptance
+    from plumtree_quic.node.keepers.failed_jobs import FailedJobs
     from plumtree_quic.node.keepers.keeper import Keeper
     from plumtree_quic.proto.keepers.directory import Advertisers
+    from plumtree_quic.store.outbox import OutboxContents
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -48,7 +53,12 @@ LOSS_REASONS = ("expired", "dropped", "abandoned")
 
 @attrs.define(eq=False, repr=False)
 class Discovery:
-    """Call `start`, and then `tick` every second. `ledgers` are those that the store recovered."""
+    """Call `start`, and then `tick` every second.
+
+    Args:
+        ledgers, contents: what the store has recovered, or None for an empty outbox.
+        set_admission: installs the check that raises OutboxFull.
+    """
 
     _state: NodeState
     _driver: Driver
@@ -57,26 +67,66 @@ class Discovery:
     _handlers: Handlers
     _config: PlumtreeConfig
     _ledgers: Mapping[str, bytes]
+    _contents: OutboxContents | None
+    _set_admission: Callable[[Callable[[str, Sequence[bytes]], None]], None]
     keeper: Keeper | None = None
     has_published: bool = False
     # For each group whose replicas have all left or failed, the warning to log, or "" once it was.
     _deserted: dict[str, str] = attrs.field(factory=dict)
+    _is_admitting: bool = False
     _timer: asyncio.TimerHandle | None = None
 
-    def start(self) -> None:
-        """Resume the ledgers from before a restart."""
-        if self._ledgers:
+    def start(self, declarations: Collection[Declaration]) -> None:
+        """Resume the ledgers from before a restart, and declare these groups."""
+        if self._ledgers or self._contents:
             self._start_keeper()
+            self._begin_admission()
+        for declaration in declarations:
+            self.declare(declaration)
+
+    def declare(self, declaration: Declaration) -> None:
+        """See `Node.keep_for`."""
+        self._start_keeper().declare(declaration)
+        self._begin_admission()
+
+    def _begin_admission(self) -> None:
+        """Limit declared work, and tell replicas that they can leave it here when they are full."""
+        from plumtree_quic.messages.groups import OUTBOX_HANDLER
+
+        assert self.keeper is not None
+        if self.keeper.directory.declared and not self._is_admitting:
+            self._is_admitting = True
+            self._set_admission(self.keeper.holdings.admit)
+            # Without it, jobs that overflow a replica's backlog are listed as failed.
+            with contextlib.suppress(ConfigError):
+                unused = Builtin(lambda _: False, lambda *_: None)
+                self._handlers.add_builtins({OUTBOX_HANDLER: unused})
+
+    def failed_jobs(self, name: str) -> FailedJobs:
+        """Return what the calls for failed jobs need. Raises ConfigError."""
+        from plumtree_quic.node.keepers.declarations import undeclared_error
+
+        if self.keeper is None:
+            raise undeclared_error(name)
+        return self.keeper.failed_jobs
 
     def _start_keeper(self) -> Keeper:
         from plumtree_quic.messages.keepers import INQUIRY_HANDLER
         from plumtree_quic.node.keepers.keeper import Keeper
+        from plumtree_quic.store.outbox import OutboxContents
 
         if self.keeper is None:
-            store = self._state.store
             self.keeper = Keeper(
-                self._driver, self._streams, self._requests, store, self._config, self._ledgers
+                driver=self._driver,
+                streams=self._streams,
+                requests=self._requests,
+                store=self._state.store,
+                config=self._config,
+                ledgers=self._ledgers,
+                contents=self._contents or OutboxContents((), {}),
+                check_running=self._state.driver,
             )
+            self._contents = None
             builtin = Builtin(lambda _: True, self.keeper.on_inquiry)
             self._handlers.add_unadvertised(INQUIRY_HANDLER, builtin)
             self._scan_soon(0.0)
@@ -124,6 +174,7 @@ class Discovery:
             keeper = self._start_keeper()
             keeper.set_advertisers(advertisers)
             live.update(group.ledger.name for group in keeper.directory.groups)
+            live.update(keeper.directory.declared)
         if gone or self._deserted:
             self._warn(live, gone)
 
@@ -169,6 +220,8 @@ class Discovery:
         return lost_count
 
     def stats(self) -> dict[str, int]:
-        """Return the loss counters."""
+        """Return the loss counters, and the gauges of the outbox."""
         lost: Mapping[str, int] = {} if self.keeper is None else self.keeper.directory.lost
-        return {f"kept_{reason}": lost.get(reason, 0) for reason in LOSS_REASONS}
+        stats = {f"kept_{reason}": lost.get(reason, 0) for reason in LOSS_REASONS}
+        outbox = self.keeper and self.keeper.holdings.outbox
+        return stats | outbox.stats() if outbox else stats

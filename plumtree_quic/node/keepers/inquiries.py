@@ -56,7 +56,7 @@ class Inquiries:
     _failed: set[tuple[KeptGroup, NodeId]] = attrs.field(factory=set)
 
     def _is_trusted(self, ledger: Ledger, member: NodeId, stream: Process) -> bool:
-        origin = self._streams.origin_id(stream[0])
+        origin = self._archive.origin_of(stream)
         return ledger.names(member) or (origin is not None and origin.identity == member.identity)
 
     # --- asking -----------------------------------------------------------------------------------
@@ -167,7 +167,7 @@ class Inquiries:
             return bool(ledger.topics.find(topic)) and self._driver.keyring.get(ref) is None
 
         local_id = self._driver.node_id
-        origin = self._streams.origin_id(stream[0])
+        origin = self._archive.origin_of(stream)
         is_own = origin is not None and origin.identity == local_id.identity
         if is_own or self._driver.policy.may_relay(local_id):
             return self._archive.deliverable(stream, lacks_key)

@@ -1,7 +1,7 @@
 """Keeps a node's messages for durable groups, which is what lets them outlive all replicas.
 
-Nothing is copied: the messages are those in the store or the message cache, and each group's ledger
-is saved beside them.
+A keeper with a store copies the unfinished messages to its outbox. Any other keeper has only those
+in its message cache. Each group's ledger is saved beside them.
 """
 
 import asyncio
@@ -21,26 +21,30 @@ from plumtree_quic.driver.driver import Driver
 from plumtree_quic.driver.streams import Streams
 from plumtree_quic.errors import ConfigError, LocalProtocolError, PlumtreeError, WireError
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import MAX_FORMER_IDS, Answer, Offer
+from plumtree_quic.messages.keepers import Answer, Declaration, Offer
 from plumtree_quic.node.keepers.archive import Archive
 from plumtree_quic.node.keepers.courier import Courier
+from plumtree_quic.node.keepers.failed_jobs import FailedJobs
+from plumtree_quic.node.keepers.holdings import Holdings
 from plumtree_quic.node.keepers.inquiries import Inquiries
 from plumtree_quic.node.keepers.keeper_health import KeeperHealth
+from plumtree_quic.node.keepers.own_streams import OwnStreams
 from plumtree_quic.node.keepers.saved_ledgers import SavedLedgers
 from plumtree_quic.node.rpc.requests import OutgoingRequest, Requests
 from plumtree_quic.node.supervisor import SupervisedTask
-from plumtree_quic.proto.groups.sets import SeqSets, size_of
+from plumtree_quic.proto.groups.forwarder import MAX_BACKLOG_AGE_S
+from plumtree_quic.proto.groups.sets import size_of
 from plumtree_quic.proto.keepers.directory import Advertisers, Candidate, Directory
 from plumtree_quic.proto.keepers.kept_group import (
     CALL_TIMEOUT_S,
     FIRST_CALL_TIMEOUT_S,
     POLL_INTERVAL_S,
+    SWEEP_INTERVAL_S,
     KeptGroup,
 )
-from plumtree_quic.proto.keepers.ledger import Ledger, TopicIndex
-from plumtree_quic.store.contract import MessageStore, StoredBundle
+from plumtree_quic.store.contract import MessageStore
+from plumtree_quic.store.outbox import OutboxContents, OutboxStore
 from plumtree_quic.wire.keepers import pack_offer, read_answer
 
 logger = logging.getLogger("plumtree_quic")
@@ -48,10 +52,14 @@ logger = logging.getLogger("plumtree_quic")
 MAX_GREETING_DELAY_S = 2.0
 # After loading ledgers, the keeper waits this many times as long as that took.
 LOAD_PAUSE_FACTOR = 3
+# Ledgers are saved every second, unless that would write more than this.
+MAX_SAVED_BYTES_PER_S = 2 << 20
+# A shorter retention may be a deletion policy, so by default it also applies to undeclared work.
+MIN_EXTENDED_RETENTION_S = 300.0
 
 
 class Keeper:
-    """Call `tick` every second. `ledgers` are the values that the store has recovered.
+    """Call `tick` every second. `ledgers` and `contents` are what the store has recovered.
 
     Attributes:
         answered: woken after each answer from a replica.
@@ -65,6 +73,8 @@ class Keeper:
         store: MessageStore | None,
         config: PlumtreeConfig,
         ledgers: Mapping[str, bytes],
+        contents: OutboxContents,
+        check_running: Callable[[], object],
     ) -> None:
         self._driver = driver
         self._streams = streams
@@ -73,135 +83,55 @@ class Keeper:
         self._local_id = driver.node_id
         self._archive = Archive(streams, store, config)
         self._saved = SavedLedgers(store, ledgers)
-        self.directory = Directory(member_key(self._local_id))
-        self.health = KeeperHealth(self.directory, self._archive, store)
-        self._inquiries = Inquiries(driver, streams, requests, self.directory, self._archive)
+        self._own = OwnStreams(self._local_id, self._saved)
+        directory = self.directory = Directory(member_key(self._local_id))
+        self.holdings = Holdings(
+            driver=driver,
+            directory=directory,
+            saved=self._saved,
+            archive=self._archive,
+            own=self._own,
+            has_store=store is not None,
+            wake=self.wake,
+        )
+        self.failed_jobs = FailedJobs(directory, self.holdings, check_running, self.save_now)
+        self._started_at = time.monotonic()
+        self.health = KeeperHealth(
+            directory, self._archive, store, self._saved.corrupt_names, self._started_at
+        )
+        self._inquiries = Inquiries(driver, streams, requests, directory, self._archive)
         self._has_published = False
         self.answered = Waiters()
-        self._arrivals: TopicIndex = SeqSets()
         self._couriers: dict[KeptGroup, Courier] = {}
         self._tasks: dict[KeptGroup | Candidate | None, SupervisedTask] = {}
-        self._flush_timer: asyncio.TimerHandle | None = None
+        self._save_at = -inf
         self._stopping_since = inf
         self._is_closed = False
-        for saved in self._saved.read_ledgers():
-            self.directory.restore(saved, time.monotonic())
-        self._former_ids = self._read_former_ids()
-        self._own_keys = {member_key(each) for each in (self._local_id, *self._former_ids)}
-        self._has_searched = False
-        # For example, these were published under more instance names than an offer can list.
-        self.directory.lost["abandoned"] += self._remove_unkept()
-
-    def _read_former_ids(self) -> tuple[NodeId, ...]:
-        """With instance="auto", a node that restarts with its store can have a new ID."""
-        streams = [each for each in self._archive.streams() if self._archive.retained(each)]
-        streams += [each for group in self.directory.groups for each in group.ledger.pending]
-        origins = {origin for origin, _ in streams} - {member_key(self._local_id)}
-        return tuple(
-            each
-            for each in self._saved.read_node_ids()
-            if each.identity == self._local_id.identity and member_key(each) in origins
-        )[:MAX_FORMER_IDS]
-
-    async def _search_former_ids(self) -> None:
-        """Find the IDs that were not saved: by a custom store, by 0.3.0, or because of a crash."""
-        self._has_searched = True
-        identity = self._local_id.identity
-        for stream in sorted(self._archive.streams(), key=lambda each: -each[1]):
-            origin = self._streams.origin_id(stream[0])
-            is_other = origin is not None and origin.identity != identity
-            if is_other or stream[0] in self._own_keys or len(self._former_ids) == MAX_FORMER_IDS:
-                continue
-            stored = await anext(self._archive.read(stream, self._archive.retained(stream)), None)
-            # A bundle that is only in the cache has neither an offset nor a hop count.
-            if stored and stored.at and not stored.hop and stored.origin.identity == identity:
-                self._former_ids += (stored.origin,)
-                self._own_keys.add(stream[0])
-                self._saved.save_node_ids((self._local_id, *self._former_ids))
-
-    # --- messages ---------------------------------------------------------------------------------
+        for saved, sets in self._saved.read_ledgers():
+            directory.restore(saved, self._started_at, sets)
+        directory.declared = {
+            each.name: each for each in self._saved.read_declared(contents.values)
+        }
+        self.holdings.restore()
+        if store is not None and isinstance(store, OutboxStore):
+            is_short = store.retention_s < MIN_EXTENDED_RETENTION_S
+            default_s = store.retention_s if is_short else MAX_BACKLOG_AGE_S
+            self.holdings.open_outbox(store, contents, config.storage.work_retention or default_s)
+        directory.link()
+        # For example, these were published under another identity.
+        self.holdings.remove_unkept("abandoned")
 
     def on_published(self) -> None:
         """Note that this node has published."""
         if not self._has_published:
             self._has_published = True
-            self._saved.save_node_ids((self._local_id, *self._former_ids))
-
-    def on_bundle(self, stored: StoredBundle, *, is_withheld: bool = False) -> None:
-        """Note a bundle that this node has published or received.
-
-        A withheld bundle has a rejected message. It is never offered, but takes up store space.
-        """
-        bundle = stored.bundle
-        stream = (bundle.origin, bundle.epoch)
-        groups = self.directory.groups
-        if not is_withheld and any(self._keeps(group.ledger, stream) for group in groups):
-            self._archive.retention.note(stream, bundle.first, self._archive.now())
-            self._archive.index(bundle, self._arrivals)
-            if self._flush_timer is None:
-                self._flush_timer = asyncio.get_running_loop().call_later(
-                    POLL_INTERVAL_S, self.flush
-                )
-        self._archive.count(bundle)
-
-    def _keeps(self, ledger: Ledger, stream: Process) -> bool:
-        return stream[0] in self._own_keys or (ledger.shape.is_named and self._store is not None)
-
-    def _remove_unkept(self) -> int:
-        """Remove the pending messages that this node cannot speak for, and return their number."""
-        removed_count = 0
-        for group in self.directory.groups:
-            ledger = group.ledger
-            for stream in [each for each in ledger.pending if not self._keeps(ledger, each)]:
-                removed_count += size_of(ledger.pending.pop(stream).ranges())
-                ledger.is_changed = True
-        return removed_count
-
-    def flush(self) -> None:
-        """Add the new messages to the ledgers. In batches, many ledgers cost little."""
-        if self._flush_timer is None:
-            return
-        self._flush_timer.cancel()
-        self._flush_timer = None
-        arrivals = self._arrivals
-        self._arrivals = SeqSets()
-        for group in self.directory.groups:
-            was_idle = not group.ledger.pending
-            self._add(group, arrivals)
-            if was_idle and group.ledger.pending:
-                self.wake(group)
-
-    def _add(self, group: KeptGroup, index: TopicIndex) -> None:
-        ledger = group.ledger
-        kept: TopicIndex = SeqSets()
-        kept.update((key, seqs) for key, seqs in index.items() if self._keeps(ledger, key[0]))
-        group.add(kept)
+            self._own.save()
 
     async def _load(self) -> None:
         """Add the retained messages to the new ledgers."""
-        if not self._has_searched:
-            await self._search_former_ids()
-        while groups := [each for each in self.directory.groups if not each.ledger.is_loaded]:
+        while not self.holdings.is_loaded:
             started_at = time.monotonic()
-            unnamed = [each for each in groups if not each.ledger.shape.is_named]
-            for stream in self._archive.streams():
-                ledgers = [each.ledger for each in groups if self._keeps(each.ledger, stream)]
-                retained = self._archive.retained(stream).ranges() if ledgers else []
-                unknown = Intervals.of(
-                    span
-                    for ledger in ledgers
-                    for each in retained
-                    for span in ledger.done[stream].missing(*each)
-                )
-                async for index in self._archive.scan(stream, unknown):
-                    for group in groups:
-                        self._add(group, index)
-            for group in groups:
-                if group in unnamed and group.ledger.shape.is_named:
-                    continue  # the scan has skipped the messages of other publishers
-                group.ledger.finish_loading(self._driver.epoch)
-                group.restart()
-                self.wake(group)
+            await self.holdings.load()
             self._update()
             # A member that keeps advertising new groups must not keep this node busy.
             await asyncio.sleep(LOAD_PAUSE_FACTOR * (time.monotonic() - started_at))
@@ -215,12 +145,21 @@ class Keeper:
             self.directory.advertisers = advertisers
             self._update()
 
+    def declare(self, declaration: Declaration) -> None:
+        """See `Node.keep_for`."""
+        self.holdings.flush()
+        self.directory.declare(declaration)
+        self._saved.corrupt_names.discard(declaration.name)
+        self._saved.save_declared(self.directory.declared)  # before any of its messages
+        self._update()
+
     def _update(self) -> None:
         """Apply the directory's decisions, and start and stop tasks accordingly."""
         # The arrivals were indexed for the current ledgers, so a new one must not get them.
-        self.flush()
+        self.holdings.flush()
         directory = self.directory
         now = time.monotonic()
+        before = set(directory.groups)
         changed = directory.update(now)
         for group, lost_count in directory.retire(now):
             if lost_count:
@@ -231,12 +170,14 @@ class Keeper:
                     lost_count,
                     extra={"event": "group.forgotten"},
                 )
+        if not before.issubset(directory.groups):
+            self._on_group_removed()
         self._couriers = {each: self._courier(each) for each in directory.groups}
         work: dict[KeptGroup | Candidate | None, Callable[[], Coroutine[Any, Any, None]]] = {
             group: courier.run for group, courier in self._couriers.items()
         }
         work |= {key: partial(self._greet, key) for key in directory.to_greet}
-        if None in self._tasks or not all(each.ledger.is_loaded for each in directory.groups):
+        if None in self._tasks or not self.holdings.is_loaded:
             work[None] = self._load
         # A call that is likely to time out must not delay the call to a new replica.
         stalled = [group for group in changed if group.is_failing]
@@ -248,15 +189,20 @@ class Keeper:
         for group in changed:
             self.wake(group)
 
+    def _on_group_removed(self) -> None:
+        if self.holdings.outbox is not None:
+            self.holdings.outbox.touch_all()
+
     def _courier(self, group: KeptGroup) -> Courier:
         return self._couriers.get(group) or Courier(
             group=group,
             archive=self._archive,
+            own=self._own,
             trust=self._driver.trust,
             call=self._call,
             is_linked=self._is_linked,
             rtt_s=self._requests.transport.channel.large_builtin_rtt_s,
-            before_offer=self.flush,
+            before_offer=self.holdings.flush,
             on_answer=self._on_answer,
         )
 
@@ -270,14 +216,24 @@ class Keeper:
 
     def forget(self, name: str) -> int:
         """See `Node.forget_group`."""
-        self.flush()
-        groups = self.directory.named(name)
-        if not groups:
+        self.holdings.flush()
+        directory = self.directory
+        groups = directory.named(name)
+        declared = directory.declared.get(name)
+        if not (groups or declared or name in self._saved.corrupt_names):
             raise ConfigError(f"this node keeps no messages for a group named {name!r}")
-        if all(group.replicas for group in groups):
+        if declared is not None:
+            has_replicas = any(group.replicas for group in directory.serving(declared))
+        else:
+            has_replicas = bool(groups) and all(group.replicas for group in groups)
+        if has_replicas:
             raise LocalProtocolError(f"group {name!r} still has replicas; stop them first")
-        lost_count = sum(self.directory.remove(each) for each in groups if not each.replicas)
+        lost_count = sum(directory.remove(each) for each in groups if not each.replicas)
+        lost_count += directory.remove_declared(name)
+        self._saved.corrupt_names.discard(name)
+        self._on_group_removed()
         self._update()
+        self._save_at = -inf
         self.tick()
         return lost_count
 
@@ -302,7 +258,8 @@ class Keeper:
     async def _call(
         self, handler: str, process: Process, member: NodeId, offer: Offer, timeout_s: float
     ) -> Answer:
-        offer = attrs.evolve(offer, has_store=self._store is not None, former_ids=self._former_ids)
+        former_ids = self._own.former_ids_for(offer)
+        offer = attrs.evolve(offer, has_store=self._store is not None, former_ids=former_ids)
         request = OutgoingRequest(handler, pack_offer(offer), b"", timeout_s)
         answer = read_answer(await self._requests.request(member, request))
         if offer.is_greeting:
@@ -318,6 +275,7 @@ class Keeper:
 
     async def _on_answer(self, group: KeptGroup) -> None:
         self.answered.wake()
+        self.holdings.update_outbox()
         if group.ledger.marks and group.local_announcement()[0] is not None:
             # This process is its own witness. Before the next message starts, the store must know
             # which one that is, and that the last suspect has finished.
@@ -329,7 +287,7 @@ class Keeper:
         """Answer another keeper."""
         if self._is_closed:
             return None
-        self.flush()
+        self.holdings.flush()
         # Otherwise, two keepers that stop together could each rely on the other.
         is_retaining = self._stopping_since == inf or self._is_durable
         return self._inquiries.answer(caller, payload, is_retaining=is_retaining)
@@ -342,29 +300,64 @@ class Keeper:
 
     def tick(self) -> None:
         """Count the expired messages, save the ledgers, and update health."""
-        self.flush()
+        self.holdings.flush()
         now = time.monotonic()
-        self._remove_unkept()  # no loss: the group no longer names this node
-        for group in self.directory.groups:
+        directory = self.directory
+        self.holdings.tick()
+        for group in directory.groups:
             group.sweep(self._archive.available, now)
+        # By then, the replicas that hold old jobs are known.
+        if now >= self._started_at + SWEEP_INTERVAL_S and self.holdings.is_loaded:
+            for declared in directory.declared.values():
+                if not directory.is_greeting(declared):
+                    self.failed_jobs.fail_undeliverable(declared, now)
         self._inquiries.tick(now)
-        self._archive.trim()
-        self._saved.save(self.directory.groups)
+        if self._store is not None and self._store.failing:
+            self._commit_outbox()  # which can make room on a full disk
+        elif now >= self._save_at:
+            self._save()
+        self._update_health()
+
+    def _update_health(self) -> None:
         may_relay = self._driver.policy.may_relay(self._local_id)
-        self.health.update(now, has_published=self._has_published, may_relay=may_relay)
+        self.health.update(time.monotonic(), has_published=self._has_published, may_relay=may_relay)
+
+    def _save(self, *, is_last: bool = False) -> int:
+        """Save the ledgers, and then delete the rows that they no longer need."""
+        saved = self._saved
+        written_before = saved.written_bytes
+        self.holdings.update_outbox()
+        declared_ticket = saved.save_declared(self.directory.declared)
+        ticket = saved.save(self.directory.groups, is_last=is_last) or declared_ticket
+        self._commit_outbox()
+        pause_s = (saved.written_bytes - written_before) / MAX_SAVED_BYTES_PER_S
+        self._save_at = time.monotonic() + pause_s
+        return ticket
+
+    def _commit_outbox(self) -> None:
+        if self.holdings.outbox is not None:
+            self.holdings.outbox.commit()
+
+    async def save_now(self) -> None:
+        """Save the ledgers, and wait until the last change to a declared group is durable."""
+        for declared in self.directory.declared.values():
+            declared.is_changed = True  # its last write may not have been committed
+        ticket = self._save()
+        self._update_health()
+        await self._streams.when_durable(ticket)
 
     def busy_names(self) -> list[str]:
         """Return the groups that have yet to finish pending messages, and are able to."""
-        self.flush()
+        self.holdings.flush()
         names = [handler.split(":")[1] for handler, _ in self.directory.unknown]
         for group in self.directory.groups:
             if group.replicas and (group.ledger.pending or not group.ledger.is_loaded):
                 names.append(group.ledger.name)
-        return [name for name in names if name not in self.health.problems]
+        return [name for name in names if name not in self.health.stalled_names]
 
     def is_handing_over(self) -> bool:
         """Whether replicas or keepers may yet take over pending messages. This asks them."""
-        self.flush()
+        self.holdings.flush()
         now = time.monotonic()
         # A replica that is stopping too relies on this node to report what it holds.
         self._stopping_since = min(self._stopping_since, now)
@@ -392,9 +385,12 @@ class Keeper:
 
     def save_and_report(self) -> None:
         """Save the ledgers, and report the messages that stop with this node."""
-        self.flush()
-        self._saved.save(self.directory.groups, is_last=True)
+        self.holdings.flush()
+        self._save(is_last=True)
+        self.holdings.close()
         is_durable = self._is_durable
+        if not is_durable:
+            self._abandon_declared()
         has_asked = self._stopping_since < inf
         since = self._stopping_since if has_asked else time.monotonic() - CALL_TIMEOUT_S
         for group in self.directory.groups:
@@ -414,10 +410,21 @@ class Keeper:
                     extra={"event": "group.unserved"},
                 )
 
+    def _abandon_declared(self) -> None:
+        """Count the jobs that end with an outbox in memory, unless a ledger will count them."""
+        for declared in self.directory.declared.values():
+            pending = [ledger.pending for ledger in declared.ledgers]
+            self.directory.lost["abandoned"] += declared.failed.size() + sum(
+                size_of(declared.pending.outside(stream, pending)) for stream in declared.pending
+            )
+            for ledger in declared.ledgers:
+                ledger.declared = None
+
     def close(self) -> None:
         """Stop all calls."""
         self._is_closed = True
         self._inquiries.close()
+        self.holdings.close()
         for task in self._tasks.values():
             task.cancel()
         self.answered.wake()

@@ -2,6 +2,7 @@
 
 import logging
 from collections import defaultdict
+from collections.abc import Collection, Iterator
 
 import attrs
 
@@ -9,20 +10,21 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.node.keepers.archive import READ_RETRY_S, Archive
 from plumtree_quic.observe.application import KeptGroupStats
 from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.proto.keepers.declared import DeclaredGroup
 from plumtree_quic.proto.keepers.directory import (
     MAX_LEDGERS,
     MAX_LEDGERS_PER_IDENTITY,
     Candidate,
     Directory,
 )
-from plumtree_quic.proto.keepers.kept_group import KeptGroup
+from plumtree_quic.proto.keepers.kept_group import SWEEP_INTERVAL_S, KeptGroup
 from plumtree_quic.store.contract import MessageStore
 
 logger = logging.getLogger("plumtree_quic")
 
 # How long a new group has to answer.
 UNREACHABLE_S = 10.0
-# The share of its time or space that a pending message may use.
+# The share of its time or space that a pending message may use. Also that of the outbox.
 WARNING_SHARE = 1 / 3
 
 
@@ -32,13 +34,17 @@ class KeeperHealth:
 
     Attributes:
         problems: one for each group name, as the rest of a sentence about that group.
+        stalled_names: the groups whose pending messages are not expected to finish soon.
         last_stats: the result of `group_stats` at the last `update`.
     """
 
     _directory: Directory
     _archive: Archive
     _store: MessageStore | None
+    _corrupt_names: Collection[str]
+    _started_at: float
     problems: dict[str, str] = attrs.field(factory=dict)
+    stalled_names: set[str] = attrs.field(factory=set)
     last_stats: list[KeptGroupStats] = attrs.field(factory=list)
     _logged: set[tuple[str, str]] = attrs.field(factory=set)
     _unknown_since: dict[Candidate, float] = attrs.field(factory=dict)
@@ -48,7 +54,7 @@ class KeeperHealth:
         directory = self._directory
         identities = self._identities()
         # By name and identity, so that another member cannot hide a group's problem with its own.
-        found: defaultdict[str, dict[NodeId, str]] = defaultdict(dict)
+        found: defaultdict[str, dict[NodeId | None, str]] = defaultdict(dict)
         for group in directory.groups:
             ledger = group.ledger
             if problem := self._problem(group, now, may_relay=may_relay):
@@ -57,14 +63,27 @@ class KeeperHealth:
         self._unknown_since = {key: self._unknown_since.get(key, now) for key in directory.unknown}
         for (handler, identity), since in sorted(self._unknown_since.items()):
             if has_published and now - since > UNREACHABLE_S:
-                found[handler.split(":")[1]][identity] = (
-                    f"of {identity} has no replica that this node can reach, so this node keeps no "
-                    "messages for it; allow a direct connection"
+                name = handler.split(":")[1]
+                declared = directory.declared.get(name)
+                is_kept = declared is not None and declared.admits(identity)
+                result = "" if is_kept else ", so this node keeps no messages for it"
+                found[name][identity] = (
+                    f"of {identity} has no replica that this node can reach{result}; allow a "
+                    "direct connection"
                 )
         for handler, identity in sorted(directory.refused)[:MAX_LEDGERS]:
             found[handler.split(":")[1]][identity] = (
                 f"of {identity} is not kept: the limits are {MAX_LEDGERS_PER_IDENTITY} durable "
                 f"groups per identity and {MAX_LEDGERS} in total; remove some with forget_group"
+            )
+        self.stalled_names = set(found)
+        for name, declared in directory.declared.items():
+            if problem := "; it ".join(self._declared_problems(declared, now)):
+                found[name][None] = problem
+        for name in self._corrupt_names:
+            found[name][None] = (
+                "has a corrupt record in the outbox, so its work waits and new work is not kept; "
+                "declare it again with keep_for, or use forget_group"
             )
         current = {(name, each) for name in found for each in found[name].values()}
         for name, problem in sorted(current - self._logged):
@@ -82,14 +101,39 @@ class KeeperHealth:
             identities[handler.split(":")[1]].add(identity)
         return identities
 
+    def _declared_problems(self, declared: DeclaredGroup, now: float) -> Iterator[str]:
+        """Yield the problems that its ledgers do not have."""
+        assert self._archive.outbox is not None
+        served = [group.ledger for group in self._directory.serving(declared) if group.replicas]
+        is_settled = now >= self._started_at + SWEEP_INTERVAL_S and not (
+            self._directory.is_greeting(declared) or any(not each.is_loaded for each in served)
+        )
+        if declared.pending and is_settled and not declared.ledgers:
+            yield (
+                "has no replica that matches replicas=, so messages wait in this node's outbox; "
+                "start one with durable=True"
+            )
+        elif served and is_settled:
+            for stream, seqs in declared.pending.items():
+                if not any(each.pending.inside(stream, [(seqs.lowest,) * 2]) for each in served):
+                    yield "has pending messages on a topic that its replicas do not subscribe to"
+                    break
+        if declared.failed:
+            yield "has failed jobs; retry or discard them"
+        is_full = self._archive.outbox.declared_share >= WARNING_SHARE
+        if is_full and (declared.pending or declared.failed):
+            yield "has work in an outbox that is a third full or more; a full one rejects new work"
+
     def _problem(self, group: KeptGroup, now: float, *, may_relay: bool) -> str:
         place = "message cache" if self._store is None else "store"
+        place = place if self._archive.outbox is None else "outbox"
         problems = []
         is_waiting = group.ledger.pending or not group.ledger.is_loaded
         if is_waiting and now - self._archive.read_failed_at < 3 * READ_RETRY_S:
             problems.append("waits for messages that this node cannot read from its store")
         elif problem := group.problem(now):
-            problems.append(f"{problem}, so messages wait in this node's {place} until they expire")
+            limit = "" if group.ledger.declared else " until they expire"
+            problems.append(f"{problem}, so messages wait in this node's {place}{limit}")
         if self._used(group) >= WARNING_SHARE:
             problems.append(
                 f"has pending messages that have used a third of their time or space in the {place}"
@@ -103,10 +147,8 @@ class KeeperHealth:
         return "; it ".join(problems)
 
     def _used(self, group: KeptGroup) -> float:
-        now = self._archive.now()
         pending = group.ledger.pending.items() if group.ledger.is_loaded else ()
-        retention = self._archive.retention
-        return max((retention.used(key, each.lowest, now) for key, each in pending), default=0.0)
+        return max((self._archive.used(key, each.lowest) for key, each in pending), default=0.0)
 
     def issues(self) -> list[CallbackIssue]:
         """Return the problems for `Node.health`. Thread-safe."""
@@ -116,16 +158,39 @@ class KeeperHealth:
     def group_stats(self) -> list[KeptGroupStats]:
         """Return the state of the groups, by name."""
         names = {group.ledger.name for group in self._directory.groups}.union(self.problems)
+        names.update(self._directory.declared)
         return [self._stats_of(name) for name in sorted(names)]
 
     def _stats_of(self, name: str) -> KeptGroupStats:
         groups = self._directory.named(name)
-        waiting = [group for group in groups if group.ledger.pending] or groups
+        declared = self._directory.declared.get(name)
+        outbox = self._archive.outbox
+        if declared is None or outbox is None:
+            waiting = [group for group in groups if group.ledger.pending] or groups
+            # Another identity with the same name must not hide an outage.
+            replicas = min((len(group.replicas) for group in waiting), default=0)
+            sets = [group.ledger.pending for group in groups]
+            pending = sum(each.size() for each in sets)
+            used = max(map(self._used, groups), default=0.0)
+        else:
+            serving = self._directory.serving(declared)
+            replicas = sum(len(group.replicas) for group in serving)
+            sets = [declared.pending, declared.failed]
+            # Its replicas can subscribe to more topics than were declared.
+            pending = max(
+                [declared.pending.size(), *(each.pending.size() for each in declared.ledgers)]
+            )
+            used = min(1.0, outbox.declared_share)
+        ages_s = (
+            self._archive.age_s(key, seqs.lowest) for each in sets for key, seqs in each.items()
+        )
         return KeptGroupStats(
             name=name,
-            # Another identity with the same name must not hide an outage.
-            replicas=min((len(group.replicas) for group in waiting), default=0),
-            pending=sum(group.ledger.pending.size() for group in groups),
-            used=round(max(map(self._used, groups), default=0.0), 3),
+            replicas=replicas,
+            pending=pending,
+            used=round(used, 3),
             problem=self.problems.get(name, ""),
+            failed=0 if declared is None else declared.failed.size(),
+            oldest_s=round(max(ages_s, default=0.0), 3),
+            is_declared=declared is not None,
         )

@@ -1,4 +1,7 @@
-"""Saves a keeper's ledgers in its store. Without a `LedgerStore`, they stay in memory."""
+"""Saves a keeper's ledgers in its store. Without a `LedgerStore`, they stay in memory.
+
+Declared groups are saved in the outbox, because 0.4.0 deletes the ledgers that it cannot read.
+"""
 
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -8,34 +11,69 @@ import attrs
 
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId
+from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keepers import SavedLedger
+from plumtree_quic.proto.keepers.declared import DeclaredGroup
 from plumtree_quic.proto.keepers.kept_group import KeptGroup
 from plumtree_quic.store.contract import LedgerStore
-from plumtree_quic.wire.keepers import pack_ledger, pack_node_ids, read_ledger, read_node_ids
+from plumtree_quic.store.outbox import OutboxStore
+from plumtree_quic.wire.keepers import (
+    pack_ledger,
+    pack_node_ids,
+    read_ledger,
+    read_ledger_sets,
+    read_node_ids,
+)
+from plumtree_quic.wire.outbox import pack_declared, read_declared
 
 logger = logging.getLogger("plumtree_quic")
 
 # The name of the value that lists the IDs under which the store's node has published.
 _NODE_IDS = "publishers"
+_DECLARED = "declared "
 _T = TypeVar("_T")
 
 
 @attrs.define(eq=False, repr=False)
 class SavedLedgers:
-    """`recovered` has the values that the store held at startup."""
+    """`recovered` has the values that the store held at startup.
+
+    Attributes:
+        corrupt_names: the declared groups that could not be read, and were not declared again.
+        written_bytes: the total size of the writes.
+    """
 
     _store: object
     _recovered: Mapping[str, bytes]
+    corrupt_names: set[str] = attrs.field(factory=set)
+    written_bytes: int = 0
     _saved: dict[str, bytes] = attrs.field(init=False)
+    _declared_names: set[str] = attrs.field(factory=set)
 
     def __attrs_post_init__(self) -> None:
         self._saved = {name: data for name, data in self._recovered.items() if name != _NODE_IDS}
 
-    def read_ledgers(self) -> Iterator[SavedLedger]:
-        """Yield the ledgers from before a restart."""
+    def read_ledgers(self) -> Iterator[tuple[SavedLedger, list[dict[Process, Intervals]]]]:
+        """Yield the ledgers from before a restart, each with its done and dropped messages."""
         for name in self._saved:
-            if (ledger := self._read(name, read_ledger)) is not None:
+            if ledger := self._read(name, lambda data: (read_ledger(data), read_ledger_sets(data))):
                 yield ledger
+
+    def read_declared(self, values: Mapping[str, bytes]) -> Iterator[DeclaredGroup]:
+        """Yield the declared groups among the values of an outbox."""
+        for key in (each for each in values if each.startswith(_DECLARED)):
+            name = key.removeprefix(_DECLARED)
+            self._declared_names.add(name)
+            try:
+                declaration, earlier_topics, sets = read_declared(values[key])
+            except WireError:
+                self.corrupt_names.add(name)
+                continue
+            group = DeclaredGroup(declaration, earlier_topics)
+            for target, whole in zip((group.seen, group.pending, group.failed), sets, strict=True):
+                target.update(whole)
+            yield group
 
     def read_node_ids(self) -> list[NodeId]:
         """Return the IDs under which this node has published, newest first."""
@@ -70,11 +108,32 @@ class SavedLedgers:
         for name, group in by_name.items():
             if group.ledger.is_changed or is_last:
                 announcement = (None, ()) if is_last else group.local_announcement()
-                data = pack_ledger(group.ledger.save(*announcement))
+                ledger = group.ledger
+                saved = ledger.save(*announcement, group.holder)
+                data = pack_ledger(saved, (ledger.done, ledger.dropped))
                 if data != self._saved.get(name):
                     self._saved[name] = data
+                    self.written_bytes += len(data)
                     ticket = store.put_ledger(name, data)
         for name in sorted(self._saved.keys() - by_name.keys()):
             del self._saved[name]
             ticket = store.forget_ledger(name)
+        return ticket
+
+    def save_declared(self, groups: Mapping[str, DeclaredGroup]) -> int:
+        """Like `save`, for the declared groups."""
+        store = self._store
+        if not (groups or self._declared_names) or not isinstance(store, OutboxStore):
+            return 0
+        ticket = 0
+        for name, group in groups.items():
+            if group.is_changed:
+                group.is_changed = group.has_unsaved_failures = False
+                sets = (group.seen, group.pending, group.failed)
+                data = pack_declared(group.declaration, group.earlier_topics, sets)
+                self.written_bytes += len(data)
+                ticket = store.put_outbox_value(_DECLARED + name, data)
+        for name in sorted(self._declared_names - groups.keys() - self.corrupt_names):
+            ticket = store.forget_outbox_value(_DECLARED + name)
+        self._declared_names = groups.keys() | self.corrupt_names
         return ticket

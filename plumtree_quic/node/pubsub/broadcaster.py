@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import math
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from threading import get_ident
 from typing import TYPE_CHECKING, NoReturn, TypeVar
@@ -51,6 +51,7 @@ class Broadcaster:
     Attributes:
         join_buffer: buffers broadcasts while the node is joining.
         after_send: a test hook, awaited before a broadcast returns.
+        admit: raises OutboxFull for declared work that does not fit. None without such work.
         reject_reason: why peers would reject this node's signatures, or "" if they would not.
         stall: tracks how long publishing has been blocked.
         publisher: set by `start`. It does not check that the node is running.
@@ -61,6 +62,7 @@ class Broadcaster:
     _spans: "Spans | None"  # None if tracing is off
     join_buffer: JoinBuffer | None = None
     after_send: Callable[[], Awaitable[None]] | None = None
+    admit: Callable[[str, Sequence[bytes]], None] | None = None
     reject_reason: str = ""
     stall: PublishStall = attrs.field(factory=PublishStall)
     # Validated topics that `_policy` allows this node to publish to.
@@ -125,6 +127,9 @@ class Broadcaster:
         timeout_s = None if timeout is None else check_timeout(timeout)
         packed_trace = wire.pack_trace(check_string("trace", trace)) if trace else b""
         packed_headers = wire.pack_headers(headers) if headers is not None else b""
+        if self.admit is not None:
+            self._check_sendable(self._state.driver_for_broadcast(ignores_drain), payloads, topic)
+            self.admit(topic, payloads)
         send = self._send if self._spans is None else self._send_traced
         if ignores_drain:
             send = partial(send, ignores_drain=True)
@@ -138,6 +143,16 @@ class Broadcaster:
         return send(
             payloads, topic, packed_trace, packed_headers, timeout_s, on_sequenced, provenance
         )
+
+    async def retry(self, job: Message, headers: Mapping[str, str]) -> None:
+        """Publish a failed job again for its original audience, even if the outbox is full."""
+        provenance = self._provenance.of_message(job, job.topic)
+        if provenance is not None:
+            provenance = attrs.evolve(provenance, is_dead_letter=SOURCE_TOPIC_HEADER in headers)
+        trace = wire.pack_trace(job.trace) if job.trace else b""
+        packed_headers = wire.pack_headers(headers)
+        await self._send((job.payload,), job.topic, trace, packed_headers, None, None, provenance)
+        self.publisher.flush()  # `_send` does not wait for a store that is not durable
 
     async def _send_dead_letter(
         self, send: Callable[[Provenance | None], Awaitable[Receipt]], topic: str, headers: bytes

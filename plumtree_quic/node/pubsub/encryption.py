@@ -91,9 +91,35 @@ class Decrypter:
 
     def decode_large(self, chunks: Sequence[StoredBundle], now: float) -> Message:
         """Return the message that consists of these chunks. Raises WireError."""
+        return self._assemble(chunks, [self.keys(each.bundle) for each in chunks], now)
+
+    def open_own(self, bundles: Sequence[StoredBundle]) -> list[Message]:
+        """Decode a bundle or large message, only to publish it again. Raises WireError.
+
+        What this node's identity has published is decrypted even if the topic is hidden.
+        """
+        stored = bundles[0]
+        is_own = stored.origin.identity == self._driver.node_id.identity
+        keys = [self._held_keys(each.bundle) if is_own else {} for each in bundles]
+        if stored.bundle.is_chunk:
+            return [self._assemble(bundles, keys, 0.0)]
+        messages = decode_messages(stored.bundle, stored.origin, 0, 0.0, _unlock(keys[0]))
+        audiences = {topic: key.audience for topic, key in keys[0].items()}
+        self.provenance.record(stored.bundle, messages, audiences)
+        return messages
+
+    def _held_keys(self, bundle: Bundle) -> dict[str, TopicKey]:
+        return {
+            topic: key
+            for topic, key_id in zip(bundle.topics, bundle.topic_key_ids, strict=False)
+            if key_id and (key := self._key_client.get((bundle.origin, key_id))) is not None
+        }
+
+    def _assemble(
+        self, chunks: Sequence[StoredBundle], keys: Sequence[dict[str, TopicKey]], now: float
+    ) -> Message:
         bundle = chunks[0].bundle
         origin = chunks[0].origin
-        keys = [self.keys(each.bundle) for each in chunks]
         payload = b"".join(
             wire.open_chunk(chunk.bundle, _unlock(each))
             for chunk, each in zip(chunks, keys, strict=True)

@@ -1,13 +1,15 @@
 """Sets of sequence numbers, in the form that reports carry them."""
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from math import inf
 from typing import TypeVar
 
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.signed import Range
 
 _K = TypeVar("_K")
+_SLICE_RANGES = 400
 
 
 class SeqSets(defaultdict[_K, Intervals]):
@@ -33,6 +35,33 @@ class SeqSets(defaultdict[_K, Intervals]):
                 seqs.remove(first, last)
             if not seqs:
                 del self[key]
+
+    def inside(self, key: _K, ranges: Iterable[Range]) -> list[Range]:
+        """Return the parts of these ranges that are in one set."""
+        seqs = self.get(key)
+        return [part for each in ranges for part in seqs.within(*each)] if seqs else []
+
+    def missing(self, key: _K, ranges: Iterable[Range]) -> list[Range]:
+        """Return the parts of these ranges that are not in one set."""
+        seqs = self.get(key)
+        return [part for each in ranges for part in seqs.missing(*each)] if seqs else list(ranges)
+
+    def outside(
+        self, key: _K, others: Iterable["SeqSets[_K]"], last: float = inf
+    ) -> Iterator[Range]:
+        """Yield the numbers of one set up to `last` that are in none of the others."""
+        seqs = self.get(key)
+        if not seqs or seqs.lowest > last:
+            return
+        gaps = [(seqs.lowest, int(min(last, seqs.highest)))]
+        for each in others:
+            gaps = each.missing(key, gaps)
+        for start, end in gaps:
+            first = start
+            while first <= end:  # in slices, because most callers need only the first range
+                cutoff = min(end, seqs.cutoff(first, _SLICE_RANGES))
+                yield from seqs.within(first, cutoff)
+                first = cutoff + 1
 
     def size(self) -> int:
         """Return how many numbers the sets contain."""

@@ -1,18 +1,21 @@
 """Decides which durable groups a keeper has ledgers for, and which members speak for each.
 
 Any member can advertise any group. Each identity therefore gets a ledger of its own, and shares one
-only with an identity that it admits as a replica and that admits it in turn.
+only with an identity that it admits as a replica and that admits it in turn. If the group is
+declared, both or neither must also match the declaration.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
+from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import SavedLedger, Shape
+from plumtree_quic.messages.keepers import Declaration, SavedLedger, Shape
 from plumtree_quic.proto.groups.forwarder import MAX_BACKLOG_AGE_S
+from plumtree_quic.proto.keepers.declared import DeclaredGroup
 from plumtree_quic.proto.keepers.kept_group import KeptGroup
 from plumtree_quic.proto.keepers.ledger import Ledger
 
@@ -30,6 +33,7 @@ class Directory:
     """A keeper's groups. Call `update` after any other change.
 
     Attributes:
+        declared: the groups that this node has declared, by name.
         lost: the losses of all ledgers, by reason.
         unknown: the candidates that have no ledger because they have yet to describe their group.
         refused: those that have none because of the limits.
@@ -38,6 +42,7 @@ class Directory:
 
     _local_key: MemberKey
     groups: list[KeptGroup] = attrs.field(factory=list)
+    declared: dict[str, DeclaredGroup] = attrs.field(factory=dict)
     lost: Counter[str] = attrs.field(factory=Counter)
     advertisers: Advertisers = attrs.field(factory=dict)
     unknown: set[Candidate] = attrs.field(factory=set)
@@ -51,9 +56,30 @@ class Directory:
         """Return the groups with this name. They differ in their topics or identities."""
         return [group for group in self.groups if group.ledger.name == name]
 
-    def restore(self, saved: SavedLedger, now: float) -> None:
-        """Add a ledger from the store."""
-        self.groups.append(KeptGroup(Ledger.restore(saved, self.lost), self._local_key, now))
+    def serving(self, declared: DeclaredGroup) -> list[KeptGroup]:
+        """Return the groups whose replicas may finish the work of a declared group."""
+        return [group for group in self.groups if group.ledger.declared is declared]
+
+    def is_greeting(self, declared: DeclaredGroup) -> bool:
+        """Whether a replica of a declared group has yet to get a ledger."""
+        return any(
+            self._declared_for(handler.split(":")[1], identity) is declared
+            for handler, identity in self.unknown
+        )
+
+    def restore(
+        self, saved: SavedLedger, now: float, sets: Sequence[Mapping[Process, Intervals]] = ()
+    ) -> None:
+        """Add a ledger from the store. `sets` has all of its done and dropped messages."""
+        self.groups.append(KeptGroup(Ledger.restore(saved, self.lost, sets), self._local_key, now))
+
+    def declare(self, declaration: Declaration) -> None:
+        """Add a declared group, or change its topics and replicas."""
+        known = self.declared.get(declaration.name)
+        if known is None:
+            self.declared[declaration.name] = DeclaredGroup(declaration)
+        elif known.declaration != declaration:
+            self.declared[declaration.name] = known.redeclared(declaration)
 
     def on_shape(self, handler: str, process: Process, member: NodeId, shape: Shape) -> None:
         """Note how a replica has described its group."""
@@ -69,7 +95,7 @@ class Directory:
         for group in list(self.groups):
             self._refresh(group, live)
         self._add_ledgers(live, now)
-        self._link_versions()
+        self.link()
         shared = Counter(handler for handler, _ in live)
         self.to_greet = {}
         for key, members in live.items():
@@ -90,19 +116,35 @@ class Directory:
         }
         self._shapes = {key: shape for (key, _), shape in self._greeted.items()}
 
-    def _link_versions(self) -> None:
+    def link(self) -> None:
+        """Connect each ledger to its other versions, and to its declared group."""
         by_name: defaultdict[str, list[Ledger]] = defaultdict(list)
         for group in self.groups:
-            by_name[group.ledger.name].append(group.ledger)
+            ledger = group.ledger
+            by_name[ledger.name].append(ledger)
+            declared = self._declared_for(ledger.name, ledger.identity)
+            # A ledger must have as pending whatever its declared group has.
+            ledger.is_loaded &= declared in (ledger.declared, None)
+            ledger.declared = declared
         for ledgers in by_name.values():
             for ledger in ledgers:
                 ledger.versions = [
                     other
                     for other in ledgers
-                    if other is not ledger and ledger.believes(other.identity, other.shape)
+                    if other is not ledger and other.declared is ledger.declared
+                    if ledger.believes(other.identity, other.shape)
                 ]
+        for name, declared in self.declared.items():
+            declared.ledgers = [each for each in by_name[name] if each.declared is declared]
+
+    def _declared_for(self, name: str, identity: NodeId) -> DeclaredGroup | None:
+        declared = self.declared.get(name)
+        return declared if declared is not None and declared.admits(identity) else None
 
     def _believes(self, ledger: Ledger, identity: NodeId) -> bool:
+        declared = self._declared_for(ledger.name, identity)
+        if declared is not self._declared_for(ledger.name, ledger.identity):
+            return False
         return ledger.believes(identity, self._shapes.get((ledger.handler, identity)))
 
     def _replicas(self, group: KeptGroup) -> dict[Process, NodeId]:
@@ -137,7 +179,10 @@ class Directory:
             if any(self._believes(each, identity) for each in ledgers):
                 continue
             counts[identity] += 1
-            if counts[identity] > MAX_LEDGERS_PER_IDENTITY or len(self.groups) >= MAX_LEDGERS:
+            # Other members must not be able to use up the ledgers that declared work needs.
+            is_declared = self._declared_for(handler.split(":")[1], identity) is not None
+            is_full = len(self.groups) >= MAX_LEDGERS * (2 if is_declared else 1)
+            if counts[identity] > MAX_LEDGERS_PER_IDENTITY or is_full:
                 self.refused.add(key)
             elif key in self._shapes:
                 ledger = Ledger(handler, identity, self._shapes[key], self.lost)
@@ -153,7 +198,9 @@ class Directory:
         served = {each.ledger for each in self.groups if each.replicas and each.ledger.is_loaded}
         for group in [each for each in self.groups if not each.replicas]:
             is_replaced = not served.isdisjoint(group.ledger.versions)
-            if is_replaced or now - group.seen_at > MAX_BACKLOG_AGE_S:
+            # Its marks are needed for as long as declared work waits.
+            is_owed = group.ledger.declared is not None and bool(group.ledger.declared.pending)
+            if is_replaced or (now - group.seen_at > MAX_BACKLOG_AGE_S and not is_owed):
                 yield group, self.remove(group)
 
     def remove(self, group: KeptGroup) -> int:
@@ -162,3 +209,11 @@ class Directory:
         self.groups.remove(group)
         pending = list(ledger.pending.items())
         return sum(ledger.give_up(stream, seqs.ranges(), "abandoned") for stream, seqs in pending)
+
+    def remove_declared(self, name: str) -> int:
+        """Delete a declared group, after its ledgers. Count and return its jobs."""
+        if (declared := self.declared.pop(name, None)) is None:
+            return 0
+        lost_count = declared.pending.size() + declared.failed.size()
+        self.lost["abandoned"] += lost_count
+        return lost_count

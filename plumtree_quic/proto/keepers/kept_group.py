@@ -7,7 +7,8 @@ The keeper talks to one replica at a time, its target, and follows these rules:
    messages can take several calls.
 3. Offer what the target lacks, oldest first, once gossip has had time to deliver it. Until then,
    set a barrier before the publisher's later messages. While the target cannot take a publisher's
-   messages, for lack of a key, offer those of the others.
+   messages, for lack of a key, offer those of the others. Say which messages of an offered bundle
+   are finished already.
 4. Turn to another replica if the target fails, leaves, or does not take what it was offered.
 5. Count a pending message as lost once neither the keeper, a live replica nor another keeper has
    it. See other_keepers.py.
@@ -16,7 +17,7 @@ The keeper talks to one replica at a time, its target, and follows these rules:
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from math import inf
 
@@ -156,6 +157,7 @@ class KeptGroup:
             self.replicas[process] = _Session(replicas[process])
         if not replicas:
             self._failing_since = inf
+        self.ledger.is_changed = True  # see `holder`
         self._unheld.clear()
         self._is_stuck = False
         return True
@@ -243,9 +245,17 @@ class KeptGroup:
                 return process, each.answer.announced
         return None, ()
 
+    @property
+    def holder(self) -> Process | None:
+        """The replica in another process that is likely to stay longest. See `Ledger.save`."""
+        others = (each for each in self.replicas if each[0] != self._local_key)
+        return max(others, key=lambda process: process[1], default=None)
+
     # --- calls ------------------------------------------------------------------------------------
 
-    def make_offer(self, target: Process, now: float) -> Offer | None:
+    def make_offer(
+        self, target: Process, now: float, max_questions: int = MAX_QUESTIONS
+    ) -> Offer | None:
         """Return the next offer, without bundles, or None if a new target must be chosen."""
         ledger = self.ledger
         visit = self._visit
@@ -264,9 +274,9 @@ class KeptGroup:
             is_greeting=not visit.is_greeted,
             has_marks=bool(ledger.marks),
             confirms=0 if answer is None else answer.counter,
-            questions=tuple(islice(visit.questions, MAX_QUESTIONS)),
+            questions=tuple(islice(visit.questions, max_questions)),
             barriers=self._barriers(visit),
-            done=() if visit.is_greeted else ledger.done.rows(MAX_RANGES),
+            done=() if visit.is_greeted else ledger.handled_rows(),
             marks=() if visit.is_greeted else ledger.worst_marks(),
         )
         return visit.offer
@@ -337,7 +347,7 @@ class KeptGroup:
         return any(
             session.offered[stream].overlaps(*span)
             for stream in list(session.offered)
-            for span in islice(self._pending_outside(stream, [session.held]), 1)
+            for span in islice(self.ledger.pending.outside(stream, [session.held]), 1)
         )
 
     def on_failure(self, target: Process, now: float) -> None:
@@ -374,31 +384,13 @@ class KeptGroup:
                 for session in self.replicas.values():
                     session.offered.remove(stream, seqs.ranges())
 
-    def _pending_outside(
-        self, stream: Process, sets: Iterable[SeqSets[Process]], last: float = inf
-    ) -> Iterator[Range]:
-        """Yield the pending messages up to `last` that are in none of the sets."""
-        pending = self.ledger.pending.get(stream)
-        if not pending or pending.lowest > last:
-            return
-        gaps = [(pending.lowest, int(min(last, pending.highest)))]
-        for each in sets:
-            if stream in each:
-                gaps = [part for gap in gaps for part in each[stream].missing(*gap)]
-        for start, end in gaps:
-            first = start
-            while first <= end:  # in slices, because most callers need only the first range
-                cutoff = min(end, pending.cutoff(first, MAX_RANGES))
-                yield from pending.within(first, cutoff)
-                first = cutoff + 1
-
     def _unsent(self, visit: _Visit) -> Iterator[tuple[Process, Iterator[Range]]]:
         sets = (visit.session.held, visit.session.offered)
         put_off_at = visit.put_off_at
         for stream in sorted(
             visit.due, key=lambda each: (put_off_at.get(each[0], -inf), each[::-1])
         ):
-            yield stream, self._pending_outside(stream, sets, visit.due[stream])
+            yield stream, self.ledger.pending.outside(stream, sets, visit.due[stream])
 
     def _barriers(self, visit: _Visit) -> Positions:
         if not self.ledger.is_loaded:
@@ -423,6 +415,30 @@ class KeptGroup:
                 return stream, seqs
         return None
 
+    def finished_in(
+        self, stream: Process, first: int, index: TopicIndex, *, is_own: bool
+    ) -> list[Range]:
+        """Return the messages that must not run again, of a bundle that begins at `first`.
+
+        The result includes the range before the bundle, which keeps the replica's sets compact. A
+        replica passes a dropped message on as handled. Only its publisher may cause that, and only
+        if it cannot forget the failure.
+        """
+        ledger = self.ledger
+        if not (done := ledger.done.get(stream)):
+            return []
+        finished = []
+        if done.covers(first - 1, first - 1):
+            start = done.start_of(first - 1)
+            if not ledger.dropped.get(stream, Intervals()).overlaps(start, first - 1):
+                finished.append((start, first - 1))
+        is_recorded = is_own and not (ledger.declared and ledger.declared.has_unsaved_failures)
+        for (_, topic), seqs in index.items():
+            if topic is not None and ledger.topics.find(topic):
+                spans = ledger.done.inside(stream, seqs.ranges())
+                finished += spans if is_recorded else ledger.dropped.missing(stream, spans)
+        return sorted(finished)
+
     def on_put_off(self, stream: Process, now: float) -> None:
         """Note that the target has not taken the bundles of a stream."""
         if self._visit is not None:
@@ -436,6 +452,16 @@ class KeptGroup:
 
     # --- losses and health ------------------------------------------------------------------------
 
+    def held_sets(self) -> list[SeqSets[Process]]:
+        """Return what each live replica is known to hold."""
+        return [each.held for each in self.replicas.values()]
+
+    def knows_what_is_held(self, now: float) -> bool:
+        """Whether a replica has been asked about every pending message, if one can be asked."""
+        if not self.replicas or now - self._failing_since > SWEEP_INTERVAL_S:
+            return True
+        return self._visit is not None and self._visit.is_surveyed
+
     def sweep(self, available: Callable[[Process], Intervals], now: float) -> None:
         """Count the messages that have expired. Call this every second."""
         ledger = self.ledger
@@ -443,7 +469,7 @@ class KeptGroup:
             return
         self._sweep_at = now + SWEEP_INTERVAL_S
         self._has_swept = True
-        held = [each.held for each in self.replicas.values()]
+        held = self.held_sets()
         retained: SeqSets[Process] = SeqSets()
         missing: SeqSets[Process] = SeqSets()
         unheld = set()
@@ -455,13 +481,13 @@ class KeptGroup:
             retained[stream] = available(stream)
             range_count = max(len(each.get(stream, ())) for each in (ledger.pending, *held))
             is_full = range_count > MAX_HELD_RANGES
-            if any(self._pending_outside(stream, [retained, *held])):
+            if any(self.ledger.pending.outside(stream, [retained, *held])):
                 self.uncovered_streams.append(stream)
             copies = [retained] if is_full else [retained, *held, *claims]
-            missing.add(stream, self._pending_outside(stream, copies))
+            missing.add(stream, self.ledger.pending.outside(stream, copies))
             for span in missing[stream].ranges() if stream in self._missing else ():
                 ledger.give_up(stream, self._missing[stream].within(*span), "expired")
-            for first, _ in islice(self._pending_outside(stream, held), 1):
+            for first, _ in islice(self.ledger.pending.outside(stream, held), 1):
                 unheld.add((stream, first))
             # `accepted_by` can ask about this node's messages after they have expired.
             ledger.trim(stream, retained[stream].lowest, is_needed=stream == newest_own)
@@ -521,5 +547,5 @@ class KeptGroup:
         return {
             stream: ranges
             for stream in self.ledger.pending
-            if (ranges := list(self._pending_outside(stream, held)))
+            if (ranges := list(self.ledger.pending.outside(stream, held)))
         }

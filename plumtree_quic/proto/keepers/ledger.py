@@ -2,23 +2,28 @@
 
 Invariant: a retained message on the group's topics is pending until a replica reports it as done,
 or until it is counted in `lost`, by the last version of the ledger that has it. The messages
-themselves stay in the store or the cache.
+themselves stay in the outbox, the store or the cache. The jobs of a declared group are never
+counted here: see declared.py.
 """
 
 import sys
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
+from typing import TYPE_CHECKING
 
 import attrs
 
 from plumtree_quic.config.patterns import PatternTree, compile_patterns
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages.groups import Mark, MarkRanges, Process, Suspicion
+from plumtree_quic.messages.groups import Mark, MarkRanges, Process, SeqRanges, Suspicion
 from plumtree_quic.messages.keepers import MAX_RANGES, Inquiry, Progress, SavedLedger, Shape
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.groups.sets import SeqSets, size_of
+
+if TYPE_CHECKING:
+    from plumtree_quic.proto.keepers.declared import DeclaredGroup
 
 # After a crash, this many of the oldest pending messages of each stream count as taken over.
 MAX_TAKEN_OVER = 1_000
@@ -40,6 +45,8 @@ class Ledger:
         dropped: those of `done` that were neither handled nor dead-lettered.
         marks: the messages that failed replicas may have started.
         versions: the ledgers of the same group with other topics. They share what is finished.
+        declared: the declared group whose work its replicas may finish.
+        touched: the messages that have left `pending` or joined `done`. The outbox clears it.
         is_loaded: whether it includes the messages that were retained before it was opened.
         is_changed: whether it differs from its stored copy.
     """
@@ -53,6 +60,8 @@ class Ledger:
     dropped: SeqSets[Process] = attrs.field(factory=SeqSets)
     marks: SeqSets[Mark] = attrs.field(factory=SeqSets)
     versions: Sequence["Ledger"] = ()
+    declared: "DeclaredGroup | None" = None
+    touched: SeqSets[Process] = attrs.field(factory=SeqSets)
     is_loaded: bool = False
     is_changed: bool = True
     _saved: SavedLedger | None = None
@@ -78,60 +87,104 @@ class Ledger:
     def _is_shared_with(self, identity: NodeId, replicas: tuple[str, ...]) -> bool:
         if identity == self.identity:
             return True
-        return _admits(self.shape.replicas, identity) and _admits(replicas, self.identity)
+        return admits(self.shape.replicas, identity) and admits(replicas, self.identity)
 
     def names(self, member: NodeId) -> bool:
         """Whether the group names a member in `keepers`."""
-        return bool(self.shape.keepers) and _admits(self.shape.keepers, member.identity)
+        return bool(self.shape.keepers) and admits(self.shape.keepers, member.identity)
 
     # --- messages ---------------------------------------------------------------------------------
 
     def add(self, index: TopicIndex) -> None:
         """Note retained messages."""
         for (stream, topic), seqs in index.items():
+            ranges = seqs.ranges()
             if topic is None or not self.topics.find(topic):
-                self.done.add(stream, seqs.ranges())
+                self.done.add(stream, ranges)
+                self.touched.add(stream, ranges)
                 continue
-            # `on_progress` keeps the versions in step, so only a new ledger needs to copy from one.
-            versions = () if self.is_loaded else self.versions
-            other = next((each for each in versions if each.topics.find(topic)), None)
-            for span in seqs.ranges():
-                if other is not None:
-                    dropped = other.dropped.get(stream, Intervals()).within(*span)
-                    self._finish(stream, other.done[stream].within(*span), dropped)
+            # `on_progress` keeps the others in step, so only a new ledger needs to copy from them.
+            if not self.is_loaded:
+                self._copy_finished(stream, topic, ranges)
+            if self.declared is not None:
+                owed = self.declared.owed(stream, ranges)
+                self.done.remove(stream, owed)
+                self.dropped.remove(stream, owed)
+            for span in ranges:
                 self.pending.add(stream, self.done[stream].missing(*span))
+                self.touched.add(stream, self.done[stream].within(*span))
             self.is_changed = True
+
+    def _copy_finished(self, stream: Process, topic: str, ranges: Sequence[Range]) -> None:
+        declared = self.declared
+        other = next((each for each in self.versions if each.topics.find(topic)), None)
+        if declared is not None and declared.topics.find(topic):
+            pending = declared.pending.get(stream, Intervals())
+            seen = declared.seen.inside(stream, ranges)
+            done = [part for span in seen for part in pending.missing(*span)]
+            self.finish(stream, done, declared.failed.inside(stream, ranges))
+        elif other is not None:
+            self.finish(
+                stream, other.done.inside(stream, ranges), other.dropped.inside(stream, ranges)
+            )
 
     def on_progress(self, progress: Progress) -> None:
         """Apply a replica's or keeper's answer about a stream."""
         stream = progress.stream
         if stream not in self.pending:
             return
-        pending = self.pending[stream]
-        done = [span for each in progress.done for span in pending.within(*each)]
-        dropped = [span for each in progress.dropped for span in pending.within(*each)]
-        self.lost["dropped"] += size_of(dropped)
-        self._finish(stream, progress.done, progress.dropped)
+        done = self.pending.inside(stream, progress.done)
+        dropped = self.pending.inside(stream, progress.dropped)
+        self.lost["dropped"] += size_of(self._undeclared(stream, dropped))
+        if done:
+            self.finish(stream, done, dropped)
         # The rest of the answer can be on topics that only another version has.
+        self.done.add(stream, progress.done)
+        self.dropped.add(stream, progress.dropped)
         for other in self.versions:
-            other._finish(stream, done, dropped)
+            other.finish(stream, done, dropped)
+        if self.declared is not None:
+            self.declared.finish(stream, done, dropped)
 
-    def _finish(self, stream: Process, done: Sequence[Range], dropped: Sequence[Range]) -> None:
+    def finish(self, stream: Process, done: Sequence[Range], dropped: Sequence[Range]) -> None:
+        """Note that messages need no further call. `dropped` are among `done`."""
         self.done.add(stream, done)
         self.dropped.add(stream, dropped)
-        self.is_changed |= bool(done)
-        self.pending.remove(stream, done)
+        self._remove_pending(stream, done)
 
-    def give_up(self, stream: Process, ranges: Sequence[Range], reason: str) -> int:
-        """Remove pending messages. Count and return those that no other version has as pending."""
+    def _remove_pending(self, stream: Process, ranges: Sequence[Range]) -> None:
         self.is_changed |= bool(ranges)
         self.pending.remove(stream, ranges)
+        self.touched.add(stream, ranges)
+
+    def _undeclared(self, stream: Process, ranges: Sequence[Range]) -> Sequence[Range]:
+        owed = None if self.declared is None else self.declared.pending.get(stream)
+        return ranges if owed is None else [part for each in ranges for part in owed.missing(*each)]
+
+    def give_up(self, stream: Process, ranges: Sequence[Range], reason: str | None) -> int:
+        """Remove pending messages. Count and return those that are not pending elsewhere."""
+        self._remove_pending(stream, ranges)
+        if reason is None:
+            return 0
         for other in self.versions:
             if (pending := other.pending.get(stream)) is not None:
                 ranges = [part for each in ranges for part in pending.missing(*each)]
-        lost_count = size_of(ranges)
+        lost_count = size_of(self._undeclared(stream, ranges))
         self.lost[reason] += lost_count
         return lost_count
+
+    def handled_rows(self) -> SeqRanges:
+        """Return as much of `done` as fits in an offer, without the dropped messages.
+
+        A replica would report those as handled, which hides their failure from other keepers.
+        """
+        handled: SeqSets[Process] = SeqSets()
+        for stream, ranges in self.done.rows(MAX_RANGES):
+            dropped = self.dropped.get(stream, Intervals())
+            for first, last in ranges:
+                end = min(last, dropped.cutoff(first, MAX_RANGES))
+                handled.add(stream, dropped.missing(first, end))
+        return handled.rows(MAX_RANGES)
 
     def trim(self, stream: Process, oldest: int, *, is_needed: bool) -> None:
         """Bound the sets of a stream whose oldest retained message is `oldest`, or 0 for none."""
@@ -143,6 +196,16 @@ class Ledger:
                 # A message must not leave `dropped` before it leaves `done`.
                 self.done.remove(stream, expired)
                 sets.remove(stream, expired)
+
+    def compact(self, stream: Process, retained: Sequence[Intervals]) -> None:
+        """Bound `dropped` while an old row in the outbox keeps `trim` from doing so."""
+        if len(self.dropped[stream]) <= MAX_RANGES + 2 * sum(each.size for each in retained):
+            return
+        gone = [(1, self.dropped[stream].highest)]
+        for seqs in retained:
+            gone = [part for each in gone for part in seqs.missing(*each)]
+        self.done.remove(stream, gone)
+        self.dropped.remove(stream, gone)
 
     # --- crashes ----------------------------------------------------------------------------------
 
@@ -178,18 +241,30 @@ class Ledger:
                 if not pending.overlaps(first, last):
                     self.marks.remove(mark, [(first, last)])
 
-    def worst_marks(self) -> MarkRanges:
+    def worst_marks(self, further: MarkRanges = ()) -> MarkRanges:
         """Return as many marks as fit in an offer, highest level first."""
         marks: SeqSets[Mark] = SeqSets()
         for mark in sorted(self.marks, key=lambda each: -each.level):
             marks[mark] = self.marks[mark]
+        marks.update((mark, Intervals.of(ranges)) for mark, ranges in further)
         return marks.rows(MAX_RANGES)
 
     # --- storage ----------------------------------------------------------------------------------
 
-    def save(self, local_replica: Process | None, announced: MarkRanges) -> SavedLedger:
-        """Return the state to store. Whatever does not fit is found again in the store."""
+    def save(
+        self, local_replica: Process | None, announced: MarkRanges, holder: Process | None = None
+    ) -> SavedLedger:
+        """Return the state to store, besides `done` and `dropped`.
+
+        `holder` is a replica that can run the pending messages while this keeper is down. If it is
+        gone when the keeper returns, they count as taken over.
+        """
         self.is_changed = False
+        held: MarkRanges = tuple(
+            (Mark(stream, holder, Suspicion.TAKEN_OVER), ((seqs.lowest, seqs.highest),))
+            for stream, seqs in self.pending.items()
+            if holder is not None
+        )
         pending = self.pending.rows(MAX_RANGES)
         unlisted_count = self.pending.size() - sum(size_of(ranges) for _, ranges in pending)
         return SavedLedger(
@@ -199,15 +274,22 @@ class Ledger:
             done=self.done.rows(MAX_RANGES),
             pending=pending,
             unlisted_count=self._saved.unlisted_count if self._saved else unlisted_count,
-            marks=announced + self.worst_marks(),
+            marks=announced + self.worst_marks(held),
             local_replica=self._saved.local_replica if self._saved else local_replica,
         )
 
     @classmethod
-    def restore(cls, saved: SavedLedger, lost: Counter[str]) -> "Ledger":
+    def restore(
+        cls,
+        saved: SavedLedger,
+        lost: Counter[str],
+        sets: Sequence[Mapping[Process, Intervals]] = (),
+    ) -> "Ledger":
         """Reverse `save`. Add the retained messages next, and then call `finish_loading`."""
         ledger = cls(saved.handler, saved.identity, saved.shape, lost, saved=saved)
         ledger.done.merge(saved.done)
+        for target, whole in zip((ledger.done, ledger.dropped), sets, strict=False):
+            target.update(whole)
         ledger.pending.merge(saved.pending)
         ledger.marks.merge(saved.marks)
         return ledger
@@ -233,7 +315,8 @@ class Ledger:
 
 # This is asked every second, and any member can send patterns that are slow to compile.
 @lru_cache(maxsize=1_024)
-def _admits(patterns: tuple[str, ...], identity: NodeId) -> bool:
+def admits(patterns: tuple[str, ...], identity: NodeId) -> bool:
+    """Whether an identity matches one of these patterns."""
     depth = identity.path.count("/")
     possible = (each for each in patterns if each.count("/") <= depth)
     return bool(compile_patterns(possible, "/").find(identity.path))

@@ -48,6 +48,12 @@ class Retention:
         index = bisect_right(checkpoints, seq, key=_SEQ)
         return min(1.0, self._share(checkpoints[index - 1][1], now)) if index else 1.0
 
+    def arrived_at(self, stream: Process, seq: int) -> float | None:
+        """Return the approximate Unix time at which a message arrived, if it is known."""
+        checkpoints = self._checkpoints.get(stream, [])
+        index = bisect_right(checkpoints, seq, key=_SEQ)
+        return checkpoints[index - 1][1].seconds if index else None
+
     def first_acceptable(self, stream: Process, now: Stamp) -> float:
         """Return the first message that replicas would not reject for its age."""
         cutoff = now.seconds - MAX_BACKLOG_AGE_S * (1 + RESOLUTION)

@@ -7,7 +7,7 @@ import pytest
 from plumtree_quic import MemoryStore, PlumtreeConfig
 from plumtree_quic.proto.broadcast.expiry import CLOCK_SKEW_S
 from plumtree_quic.testing import cluster
-from tests.rigs.durable import Shop, kept, logged, problems, refusal
+from tests.rigs.durable import Shop, StoreWithoutOutbox, kept, logged, problems, refusal
 from tests.rigs.private import virtual
 
 
@@ -172,8 +172,8 @@ async def test_keeper_is_degraded_while_messages_wait(caplog):
 async def test_keeper_warns_at_a_third_of_the_retention_and_counts_what_expires(limit):
     stores = {
         "time": MemoryStore(retention_s=90),
-        "messages": MemoryStore(retention_s=1e5, messages_max=90),
-        "bytes": MemoryStore(retention_s=1e5, bytes_max=90 * 10_800),
+        "messages": StoreWithoutOutbox(retention_s=1e5, messages_max=90),
+        "bytes": StoreWithoutOutbox(retention_s=1e5, bytes_max=90 * 10_800),
         "cache": None,
     }
     async with cluster(1) as net:
@@ -224,7 +224,7 @@ async def test_messages_that_expire_while_their_keeper_is_down_are_counted(count
 
 @virtual
 async def test_messages_that_replicas_would_reject_as_a_day_old_are_counted(monkeypatch):
-    for module in ("proto.keepers.retention", "node.keepers.archive", "node.groups.parcels"):
+    for module in ("proto.keepers.retention", "node.keepers.archive", "node.keepers.keeper"):
         monkeypatch.setattr(f"plumtree_quic.{module}.MAX_BACKLOG_AGE_S", 100.0)
     async with cluster(1) as net:
         shop = Shop(net)

@@ -1,6 +1,7 @@
 """A durable group neither loses a message in silence, nor gives up one that is not poison."""
 
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -185,14 +186,20 @@ async def test_keeper_is_degraded_while_it_cannot_read_its_store(is_restarted):
         await shop.add(1)
         await shop.stop()
         await shop.publish(3)
-        store.read = lambda *arguments: arguments[-1](Page((), more=True))
+        is_broken = True
+
+        def unless_broken(read, *arguments):
+            return arguments[-1](Page((), more=True)) if is_broken else read(*arguments)
+
+        store.read = partial(unless_broken, store.read)
+        store.read_outbox = partial(unless_broken, store.read_outbox)
         if is_restarted:
             await stop(web)
             web = await shop.open(store=store)
         await shop.add(1)
         await asyncio.sleep(15)
         assert "cannot read from its store" in problems(web)
-        del store.read
+        is_broken = False
         await asyncio.sleep(10)
         assert (shop.missing, problems(web)) == ([], "")
 

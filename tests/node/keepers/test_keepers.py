@@ -503,19 +503,20 @@ async def test_dropped_message_is_not_accepted_after_the_topics_change():
 
 
 @virtual
-async def test_messages_of_too_many_former_instances_are_reported():
+async def test_messages_of_any_number_of_former_instances_are_handled():
     async with cluster(1) as net:
         shop, store = Shop(net), MemoryStore()
         await shop.open("web#0", store=store)
         await shop.add(1)
         await shop.stop()
-        for instance in range(1, MAX_FORMER_IDS + 3):
-            await shop.publish(1, interval_s=2)
+        for instance in range(1, 2 * MAX_FORMER_IDS + 3):
+            await shop.publish(1, interval_s=1)
             await stop(shop.web)
             shop.losses.clear()  # it cannot know that this store survives
             await shop.open(f"web#{instance}", store=store)
-            await asyncio.sleep(3)
-            assert sum(shop.losses.values()) == (instance > MAX_FORMER_IDS)
+        await shop.add(1)
+        await asyncio.sleep(10)
+        assert (shop.missing, shop.repeats, +shop.losses, kept(shop.web).pending) == ([], 0, {}, 0)
 
 
 @pytest.mark.parametrize("keeper_delay_s", [-1.0, -0.2, -0.01, 0.0, 0.01, 0.2])

@@ -66,7 +66,7 @@ def test_cost_of_a_message_grows_linearly_with_the_versions_of_a_group(monkeypat
     for version in range(MAX_LEDGERS_PER_IDENTITY):
         greet(directory, "evil", handler=f"keep:g:{version:08}")
     calls = []
-    monkeypatch.setattr(Ledger, "_finish", lambda *arguments: calls.append(arguments))
+    monkeypatch.setattr(Ledger, "finish", lambda *arguments: calls.append(arguments))
     for seq in (1, 2):  # one that was retained, and a new one
         for group in directory.groups:
             group.add(index_of((seq, seq)))

@@ -1,0 +1,57 @@
+"""Validates the arguments of `Node.keep_for` and of the calls for failed jobs."""
+
+from collections.abc import Collection
+from typing import cast
+
+from plumtree_quic.api.subscribe import parse_topics
+from plumtree_quic.api.work import check_group_name, check_identities, check_shape
+from plumtree_quic.config import StorageConfig
+from plumtree_quic.config.arguments import invalid_argument
+from plumtree_quic.errors import ConfigError
+from plumtree_quic.ids import MessageId
+from plumtree_quic.messages.keepers import Declaration
+from plumtree_quic.store.outbox import OutboxStore
+
+
+def parse_declaration(group: object, topics: object, replicas: object) -> Declaration:
+    """Return a declaration, or raise ConfigError."""
+    name = check_group_name(group)
+    if not topics and not isinstance(topics, str):
+        raise invalid_argument("topics", topics, 'topics or patterns, such as "charges"')
+    if replicas is None:
+        raise invalid_argument("replicas", replicas, 'identity patterns, such as "/node/billing"')
+    parsed = parse_topics(topics)
+    assert parsed is not None
+    identities = check_identities("replicas", replicas)
+    check_shape(parsed, identities)
+    patterns = (parsed,) if isinstance(parsed, str) else parsed
+    return Declaration(name, tuple(sorted(patterns)), tuple(sorted(set(identities))))
+
+
+def check_store(store: object, storage: StorageConfig, *, has_state_dir: bool) -> None:
+    """Raise ConfigError unless a node with this store and these settings has an outbox."""
+    if store is None and not (storage.enabled and has_state_dir):
+        raise ConfigError(
+            "keep_for requires a store on disk; set storage.enabled and state_dir, or pass a "
+            "SqliteStore as store="
+        )
+    if store is not None and not isinstance(store, OutboxStore):
+        raise ConfigError(
+            f"keep_for requires a store with an outbox, which {type(store).__name__} lacks; see "
+            "plumtree_quic.store.outbox.OutboxStore"
+        )
+
+
+def check_ids(ids: object) -> tuple[MessageId | str, ...] | None:
+    """Validate the IDs of failed jobs. None means all."""
+    if ids is None:
+        return None
+    is_list = isinstance(ids, Collection) and not isinstance(ids, str | bytes)
+    if is_list and all(isinstance(each, MessageId | str) for each in cast(Collection[object], ids)):
+        return tuple(cast(Collection[MessageId | str], ids))
+    raise invalid_argument("ids", ids, "a list of message IDs, or None for all")
+
+
+def undeclared_error(name: str) -> ConfigError:
+    """Return the error for a group that this node has not declared."""
+    return ConfigError(f"this node has not declared a group named {name!r}; call keep_for first")

@@ -1,0 +1,227 @@
+"""Finds, lists, retries and discards the failed jobs of declared groups."""
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
+from itertools import islice
+
+import attrs
+
+from plumtree_quic import wire
+from plumtree_quic.api.dead_letters import retry_headers
+from plumtree_quic.api.failed import FailedMessage
+from plumtree_quic.api.message import Message
+from plumtree_quic.errors import ConfigError, MessageTooLarge, NotAllowed, PlumtreeError, WireError
+from plumtree_quic.ids import MessageId, member_key
+from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.groups import Process
+from plumtree_quic.node.keepers.declarations import undeclared_error
+from plumtree_quic.node.keepers.holdings import Holdings
+from plumtree_quic.node.keepers.outbox import SLICE_ROWS
+from plumtree_quic.node.pubsub.broadcaster import Broadcaster
+from plumtree_quic.node.pubsub.encryption import Decrypter
+from plumtree_quic.proto.groups.sets import SeqSets
+from plumtree_quic.proto.keepers.declared import DeclaredGroup
+from plumtree_quic.proto.keepers.directory import Directory
+from plumtree_quic.store.contract import StoredBundle
+
+logger = logging.getLogger("plumtree_quic")
+
+# Retries are published concurrently, so that they share a commit.
+RETRY_BATCH_MESSAGES = 256
+RETRY_BATCH_BYTES = 1 << 20
+LOAD_POLL_INTERVAL_S = 0.05
+Ids = Collection[MessageId | str] | None
+
+
+@attrs.define(eq=False, repr=False)
+class FailedJobs:
+    """`save` stores the ledgers, and returns once they are durable."""
+
+    _directory: Directory
+    _holdings: Holdings
+    _check_running: Callable[[], object]
+    _save: Callable[[], Awaitable[None]]
+    # Otherwise, two calls could both publish a job.
+    _lock: asyncio.Lock = attrs.field(factory=asyncio.Lock)
+
+    # --- jobs that no replica would accept --------------------------------------------------------
+
+    def fail_undeliverable(self, declared: DeclaredGroup, now: float) -> None:
+        """Fail the oldest jobs that no replica holds, if their signature or key is useless now."""
+        groups = self._directory.serving(declared)
+        if not all(group.knows_what_is_held(now) for group in groups):
+            return
+        for stream in list(declared.pending):
+            if self._is_deliverable(stream, declared.pending[stream].lowest):
+                continue
+            held = [sets for group in groups for sets in group.held_sets()]
+            failed = Intervals.of(islice(self._undeliverable(declared, stream, held), SLICE_ROWS))
+            if failed:
+                declared.finish(stream, failed.ranges(), failed.ranges())
+                logger.warning(
+                    "%d jobs of group %r have failed, because the certificate that signed them has "
+                    "expired or is rejected, or their key is lost; a retry signs them again",
+                    failed.size,
+                    declared.name,
+                    extra={"event": "group.failed"},
+                )
+
+    def _undeliverable(
+        self, declared: DeclaredGroup, stream: Process, held: list[SeqSets[Process]]
+    ) -> Iterable[tuple[int, int]]:
+        for first, last in declared.pending.outside(stream, held):
+            for seq in range(first, last + 1):
+                if self._is_deliverable(stream, seq):
+                    return
+                yield seq, seq
+
+    def _is_deliverable(self, stream: Process, seq: int) -> bool:
+        outbox = self._holdings.outbox
+        assert outbox is not None
+        if (row := outbox.row(stream, seq)) is None:
+            return True
+        is_usable = stream in self._holdings.own and outbox.keys.has_keys(stream, row)
+        return is_usable and outbox.keys.is_acceptable(row.key_id, row.signed_at)
+
+    # --- operations -------------------------------------------------------------------------------
+
+    async def _group(self, name: str) -> DeclaredGroup:
+        while True:
+            self._check_running()
+            if (declared := self._directory.declared.get(name)) is None:
+                raise undeclared_error(name)
+            if declared.is_loaded:
+                return declared
+            await asyncio.sleep(LOAD_POLL_INTERVAL_S)
+
+    def _select(self, declared: DeclaredGroup, ids: Ids) -> SeqSets[Process]:
+        """Return a copy of the failed jobs with these IDs, or of all. Raises ConfigError."""
+        selected: SeqSets[Process] = SeqSets()
+        if ids is None:
+            selected.merge((stream, seqs.ranges()) for stream, seqs in declared.failed.items())
+            return selected
+        by_prefix = {
+            f"{origin.name}/{stream[1]}": stream
+            for stream in declared.failed
+            if (origin := self._holdings.archive.origin_of(stream)) is not None
+        }
+        jobs = []
+        for text in map(str, ids):
+            prefix, _, digits = text.rpartition("/")
+            stream = by_prefix.get(prefix)
+            seq = int(digits) if digits.isdecimal() and len(digits) < 20 else 0
+            if stream is None or not declared.failed[stream].covers(seq, seq):
+                raise ConfigError(
+                    f"{text[:300]!r} is not a failed job of group {declared.name!r} on this node; "
+                    "nothing was changed"
+                )
+            jobs.append((stream, seq))
+        selected.merge((stream, [(seq, seq)]) for stream, seq in sorted(jobs))
+        return selected
+
+    async def list_jobs(self, name: str, limit: int | None) -> list[FailedMessage]:
+        """See `Node.failed`."""
+        found = []
+        for stream, seqs in self._select(await self._group(name), None).items():
+            count = 0
+            async for stored in self._holdings.archive.read(stream, seqs):
+                bundle = stored.bundle
+                spans = seqs.within(bundle.first, bundle.last)
+                topics = wire.topics_of(bundle) if spans else []
+                for seq in (seq for first, last in spans for seq in range(first, last + 1)):
+                    job_id = MessageId(stored.origin, bundle.epoch, seq)
+                    found.append(
+                        (bundle.signed_at, FailedMessage(job_id, topics[seq - bundle.first]))
+                    )
+                    count += 1
+                if limit is not None and count >= limit:
+                    break
+        found.sort(key=lambda each: each[0])
+        return [job for _, job in found[:limit]]
+
+    async def discard(self, name: str, ids: Ids) -> int:
+        """See `Node.discard_failed`."""
+        async with self._lock:
+            declared = await self._group(name)
+            selected = self._select(declared, ids)
+            for stream, seqs in selected.items():
+                declared.clear_failed(stream, seqs.ranges())
+            await self._finish(name, "discarded", selected.size())
+            return selected.size()
+
+    async def retry(
+        self, name: str, ids: Ids, broadcaster: Broadcaster, decrypter: Decrypter
+    ) -> int:
+        """See `Node.retry_failed`."""
+        async with self._lock:
+            declared = await self._group(name)
+            selected = self._select(declared, ids)
+            errors: list[tuple[str, PlumtreeError]] = []
+            count = 0
+
+            async def retry_one(message: Message) -> None:
+                nonlocal count
+                try:
+                    if not declared.topics.find(message.topic):
+                        raise ConfigError(f"its topic {message.topic!r} is no longer declared")
+                    await broadcaster.retry(message, retry_headers(message, name))
+                except (ConfigError, MessageTooLarge, NotAllowed) as error:
+                    errors.append((str(message.id), error))
+                    return
+                # Only now, when its successor is in the outbox.
+                stream = (member_key(message.origin), message.epoch)
+                declared.clear_failed(stream, [(message.seq, message.seq)])
+                count += 1
+
+            async for batch in self._batches(selected, decrypter):
+                results = await asyncio.gather(*map(retry_one, batch), return_exceptions=True)
+                for error in filter(None, results):
+                    raise error
+            await self._finish(name, "published again", count)
+            if count < selected.size():
+                cause = "they cannot be read or decrypted"
+                cause = "job {}: {}".format(*errors[0]) if errors else cause
+                raise (type(errors[0][1]) if errors else ConfigError)(
+                    f"{selected.size() - count} of {selected.size()} failed jobs of group {name!r} "
+                    f"cannot be retried, and stay listed; {cause}"
+                )
+            return count
+
+    async def _batches(
+        self, selected: SeqSets[Process], decrypter: Decrypter
+    ) -> AsyncIterator[Collection[Message]]:
+        """Yield the jobs that can be decoded, in the order of their publishers' epochs."""
+        batch: dict[MessageId, Message] = {}
+        size = 0
+        for stream in sorted(selected, key=lambda each: each[1]):
+            seqs = selected[stream]
+            chunks: dict[int, StoredBundle] = {}
+            async for stored in self._holdings.archive.read(stream, seqs):
+                if not stored.bundle.chunk_index:
+                    chunks.clear()
+                chunks[stored.first] = stored
+                if len(chunks) < stored.bundle.chunk_count:
+                    continue
+                for message in _open(decrypter, chunks.values()):
+                    if seqs.covers(message.seq, message.seq):
+                        batch[message.id] = message
+                        size += len(message.payload)
+                if len(batch) >= RETRY_BATCH_MESSAGES or size >= RETRY_BATCH_BYTES:
+                    yield batch.values()
+                    batch = {}
+                    size = 0
+        yield batch.values()
+
+    async def _finish(self, name: str, outcome: str, count: int) -> None:
+        if count:
+            extra = {"event": "group.failed"}
+            logger.warning("%d failed jobs of group %r were %s", count, name, outcome, extra=extra)
+            await self._save()
+
+
+def _open(decrypter: Decrypter, bundles: Iterable[StoredBundle]) -> list[Message]:
+    try:
+        return decrypter.open_own(list(bundles))
+    except WireError:
+        return []  # the jobs stay listed, and the retry reports them

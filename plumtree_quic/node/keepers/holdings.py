@@ -1,0 +1,384 @@
+"""Adds a keeper's messages to its ledgers, and puts those that they need in its outbox."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Iterator, Sequence
+
+import attrs
+
+from plumtree_quic.driver.driver import Driver
+from plumtree_quic.errors import OutboxFull
+from plumtree_quic.ids import NodeId, member_key
+from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.groups import Process
+from plumtree_quic.messages.signed import Bundle, Range
+from plumtree_quic.node.keepers.archive import Archive
+from plumtree_quic.node.keepers.outbox import Demand, Outbox
+from plumtree_quic.node.keepers.outbox_keys import OutboxKeys
+from plumtree_quic.node.keepers.own_streams import OwnStreams
+from plumtree_quic.node.keepers.saved_ledgers import SavedLedgers
+from plumtree_quic.proto.groups.forwarder import MAX_BACKLOG_AGE_S
+from plumtree_quic.proto.groups.sets import SeqSets
+from plumtree_quic.proto.keepers.declared import DeclaredGroup
+from plumtree_quic.proto.keepers.directory import Directory
+from plumtree_quic.proto.keepers.kept_group import POLL_INTERVAL_S, KeptGroup
+from plumtree_quic.proto.keepers.ledger import Ledger, TopicIndex
+from plumtree_quic.store.contract import StoredBundle
+from plumtree_quic.store.outbox import OutboxContents, OutboxStore
+
+logger = logging.getLogger("plumtree_quic")
+
+# Loading looks at this many ranges at a time, so that it does not block the event loop.
+WINDOW_RANGES = 1_000
+_EMPTY = Intervals()
+
+
+@attrs.define(eq=False, repr=False)
+class Holdings:
+    """Call `restore` first, and `tick` every second. `wake` asks a group's replicas now."""
+
+    _driver: Driver
+    _directory: Directory
+    _saved: SavedLedgers
+    archive: Archive
+    own: OwnStreams
+    _has_store: bool
+    _wake: Callable[[KeptGroup], None]
+    outbox: Outbox | None = None
+    _arrivals: TopicIndex = attrs.field(factory=SeqSets)
+    _timer: asyncio.TimerHandle | None = None
+    _has_searched: bool = False
+    # The declared messages that were admitted since this node last built a bundle.
+    _unbundled_count: int = 0
+
+    # --- startup ----------------------------------------------------------------------------------
+
+    def restore(self) -> None:
+        """Load the IDs under which the store's messages were published."""
+        streams = [each for each in self.archive.streams() if self.archive.retained(each)]
+        streams += [each for group in self._directory.groups for each in group.ledger.pending]
+        self.own.restore(streams)
+
+    def open_outbox(self, store: OutboxStore, contents: OutboxContents, retention_s: float) -> None:
+        """Index the store's outbox, and write to it from now on."""
+        driver = self._driver
+        outbox = self.outbox = self.archive.outbox = Outbox(
+            store=store,
+            keys=OutboxKeys(store, driver.trust, driver.keyring),
+            retention_s=retention_s,
+            demand=self._demand,
+            when_durable=driver.streams.when_durable,
+            on_corrupt=self._on_corrupt,
+        )
+        for origin, epoch in {(row.origin, row.epoch): None for row in contents.rows if row.is_own}:
+            self.own.add((member_key(origin), epoch), origin)
+        outbox.restore(contents.rows, contents.values)
+        for group in self._directory.groups:
+            for stream, seqs in group.ledger.pending.items():
+                outbox.note_absent(stream, seqs.ranges())
+        # Either the row was corrupt, which the store has reported, or the job was finished after
+        # the last save. If the store still has it, loading adds it again.
+        for declared in self._directory.declared.values():
+            for stream, seqs in [*declared.pending.items(), *declared.failed.items()]:
+                declared.forget(stream, outbox.note_absent(stream, seqs.ranges()))
+        driver.streams.before_store(self._before_store)
+
+    # --- which messages are kept ------------------------------------------------------------------
+
+    def keeps(self, ledger: Ledger, stream: Process) -> bool:
+        """Whether a ledger covers a stream."""
+        return stream in self.own or (ledger.shape.is_named and self._has_store)
+
+    def _declared_for(self, stream: Process) -> list[DeclaredGroup]:
+        is_own = stream in self.own
+        return [each for each in self._directory.declared.values() if is_own or stream in each.seen]
+
+    def _demand(self, stream: Process, span: Range) -> Demand:
+        if self._saved.corrupt_names and stream in self.own and stream[1] != self._driver.epoch:
+            # Any of these may be a job of the group whose record is lost.
+            return Demand(is_needed=True, jobs=span[1] - span[0] + 1, is_known=True)
+        jobs = 0
+        is_known = True
+        for declared in self._declared_for(stream):
+            jobs = max(jobs, declared.count_jobs(stream, span))
+            is_known &= declared.is_loaded and declared.seen.get(stream, _EMPTY).covers(*span)
+        is_needed = bool(jobs) or not is_known
+        is_needed = is_needed or any(
+            self.keeps(group.ledger, stream)
+            and not group.ledger.done.get(stream, _EMPTY).covers(*span)
+            for group in self._directory.groups
+        )
+        return Demand(is_needed, jobs, is_known)
+
+    def _on_corrupt(self, stream: Process, span: Range) -> None:
+        for declared in self._directory.declared.values():
+            if count := declared.count_jobs(stream, span):
+                declared.forget(stream, [span])
+                logger.error(
+                    "the outbox has lost %d messages of group %r to corruption; check the disk",
+                    count,
+                    declared.name,
+                    extra={"event": "store.corrupt"},
+                )
+
+    # --- new messages -----------------------------------------------------------------------------
+
+    def admit(self, topic: str, payloads: Sequence[bytes]) -> None:
+        """Raise OutboxFull if these are declared work that does not fit."""
+        names = [name for name, each in self._directory.declared.items() if each.topics.find(topic)]
+        if not names or (outbox := self.outbox) is None:
+            return
+        count = self._unbundled_count + len(payloads)
+        size = sum(map(len, payloads))
+        if not outbox.has_room(count, size):
+            self.flush()
+            self.update_outbox()
+            if not outbox.has_room(count, size):
+                stats = outbox.stats()
+                raise OutboxFull(
+                    f"the outbox has no room for group {names[0]!r}: it holds "
+                    f"{outbox.job_count:,} of {stats['outbox_max_messages']:,} messages and "
+                    f"{outbox.declared_bytes:,} of {stats['outbox_max_bytes']:,} bytes; nothing "
+                    "was sent; start replicas, retry or discard failed jobs, or raise "
+                    "storage.max_messages and storage.max_bytes"
+                )
+        self._unbundled_count = count
+
+    def _before_store(self, bundle: Bundle, origin: NodeId) -> None:
+        """Write a new bundle to the outbox first, so that it is there once it counts as stored."""
+        if origin == self._driver.node_id:
+            self._unbundled_count = 0
+        self._put_if_on_topic(bundle, origin)
+
+    def _put_if_on_topic(self, bundle: Bundle, origin: NodeId) -> None:
+        assert self.outbox is not None
+        stream = (bundle.origin, bundle.epoch)
+        is_own = stream in self.own
+        for declared in self._directory.declared.values() if is_own else ():
+            if any(map(declared.topics.find, bundle.topics)):
+                self.outbox.put(bundle, origin, is_own=True, jobs=bundle.count)
+                return
+        for group in self._directory.groups:
+            ledger = group.ledger
+            if self.keeps(ledger, stream) and any(map(ledger.topics.find, bundle.topics)):
+                self.outbox.put(bundle, origin, is_own=is_own)
+                return
+
+    def on_bundle(self, stored: StoredBundle, *, is_withheld: bool = False) -> None:
+        """Note a bundle that this node has published or received, and has stored.
+
+        A withheld bundle has a rejected message. It is never offered, but takes up store space.
+        """
+        bundle = stored.bundle
+        stream = (bundle.origin, bundle.epoch)
+        archive = self.archive
+        outbox = self.outbox
+        if is_withheld:
+            if outbox is not None:
+                outbox.give_up(stream, bundle.first)
+        elif stream in self.own or any(
+            self.keeps(group.ledger, stream) for group in self._directory.groups
+        ):
+            if outbox is not None and not outbox.held(stream).covers(bundle.first, bundle.last):
+                self._put_if_on_topic(bundle, stored.origin)  # a ledger may be newer than the write
+            archive.retention.note(stream, bundle.first, archive.now())
+            archive.index(bundle, self._arrivals)
+            if self._timer is None:
+                self._timer = asyncio.get_running_loop().call_later(POLL_INTERVAL_S, self.flush)
+        archive.count(bundle)
+
+    def flush(self) -> None:
+        """Add the new messages to the ledgers. In batches, many ledgers cost little."""
+        if self._timer is None:
+            return
+        self._timer.cancel()
+        self._timer = None
+        arrivals = self._arrivals
+        self._arrivals = SeqSets()
+        for declared in self._directory.declared.values():
+            declared.add(_select(arrivals, self.own.__contains__))
+        for group in self._directory.groups:
+            was_idle = not group.ledger.pending
+            self._add(group, arrivals)
+            if was_idle and group.ledger.pending:
+                self._wake(group)
+
+    def _add(self, group: KeptGroup, index: TopicIndex) -> None:
+        group.add(_select(index, lambda stream: self.keeps(group.ledger, stream)))
+
+    # --- retained messages ------------------------------------------------------------------------
+
+    def _unloaded(self) -> tuple[list[DeclaredGroup], list[KeptGroup]]:
+        declared = [each for each in self._directory.declared.values() if not each.is_loaded]
+        return declared, [each for each in self._directory.groups if not each.ledger.is_loaded]
+
+    @property
+    def is_loaded(self) -> bool:
+        """Whether `load` has nothing to do."""
+        return not any(self._unloaded())
+
+    async def load(self) -> None:
+        """Add the retained messages to the new ledgers. Call this until `is_loaded`."""
+        if not self._has_searched:
+            await self.own.search(self.archive)
+            self._has_searched = True
+        declared, groups = self._unloaded()
+        # If a ledger changes meanwhile, the scan may have skipped messages that it now needs.
+        basis = {each: (each.ledger.shape.is_named, each.ledger.declared) for each in groups}
+        for stream in self.archive.streams():
+            owners = [each for each in declared if each in self._declared_for(stream)]
+            keepers = [each for each in groups if self.keeps(each.ledger, stream)]
+            for unknown in self._unknown(stream, owners, keepers) if owners or keepers else ():
+                async for bundles in self.archive.scan(stream, unknown):
+                    self._load_bundles(stream, bundles, owners, keepers)
+                await asyncio.sleep(0)
+        for each in declared:
+            each.finish_loading()
+        for group in groups:
+            ledger = group.ledger
+            was_named, was_declared = basis[group]
+            if ledger.shape.is_named <= was_named and ledger.declared in (was_declared, None):
+                ledger.finish_loading(self._driver.epoch)
+                group.restart()
+                self._wake(group)
+        if declared and self.outbox is not None:
+            self.outbox.touch_all()
+
+    def _unknown(
+        self, stream: Process, owners: Sequence[DeclaredGroup], keepers: Sequence[KeptGroup]
+    ) -> Iterator[Intervals]:
+        """Yield the retained messages whose topic one of these must know, a window at a time."""
+        retained = self.archive.retained(stream)
+        first = 1
+        while True:
+            sources = (retained, self.outbox.held(stream) if self.outbox else _EMPTY)
+            highest = max(each.highest for each in sources)
+            if first > highest:
+                return
+            known = [each.ledger.done.get(stream, _EMPTY) for each in keepers]
+            for each in owners:
+                known.append(
+                    each.seen.get(stream, _EMPTY) if each.earlier_topics is None else _EMPTY
+                )
+            owed = [
+                each.ledger.declared.pending.get(stream, _EMPTY)
+                for each in keepers
+                if each.ledger.declared is not None
+            ]
+            sets = (*sources, *known, *owed)
+            last = min(highest, *(each.cutoff(first, WINDOW_RANGES) for each in sets))
+            spans = [span for each in sources for span in each.within(first, last)]
+            unknown = [part for each in known for span in spans for part in each.missing(*span)]
+            unknown += [span for each in owed for span in each.within(first, last)]
+            yield Intervals.of(sorted(unknown))
+            first = last + 1
+
+    def _load_bundles(
+        self,
+        stream: Process,
+        bundles: Sequence[StoredBundle],
+        owners: Sequence[DeclaredGroup],
+        keepers: Sequence[KeptGroup],
+    ) -> None:
+        self.flush()  # otherwise a ledger could learn of a job before its declared group
+        outbox = self.outbox
+        held = outbox.held(stream) if outbox else _EMPTY
+        # Only declared work is kept for longer.
+        cutoff_ms = 1000 * (time.time() - MAX_BACKLOG_AGE_S)
+        bundles = [
+            each
+            for each in bundles
+            if each.bundle.signed_at > cutoff_ms or held.covers(each.first, each.last)
+        ]
+        index = self._index(bundles)
+        recent = [each for each in bundles if each.bundle.signed_at > cutoff_ms]
+        recent_index = index if len(recent) == len(bundles) else self._index(recent)
+        for declared in owners:
+            declared.add(index, is_loading=True)
+        for group in keepers:
+            group.add(recent_index if group.ledger.declared is None else index)
+        for stored in bundles if outbox is not None else ():
+            if not held.covers(stored.first, stored.last):
+                self._copy(stream, stored)
+
+    def _index(self, bundles: Sequence[StoredBundle]) -> TopicIndex:
+        index: TopicIndex = SeqSets()
+        for stored in bundles:
+            self.archive.index(stored.bundle, index)
+        return index
+
+    def _copy(self, stream: Process, stored: StoredBundle) -> None:
+        """Copy a retained bundle to the outbox if one of its messages is pending."""
+        assert self.outbox is not None
+        bundle = stored.bundle
+        span = bundle.chunk_range if bundle.is_chunk else (bundle.first, bundle.last)
+        # A large message is not pending until it is complete.
+        is_partial = bundle.is_chunk and not self.archive.has(stream, span)
+        if self._is_pending(stream, span):
+            self.outbox.put(bundle, stored.origin, is_own=stream in self.own)
+            self.outbox.touched[stream].add(*span)
+        elif is_partial and stream[1] == self._driver.epoch:
+            self._put_if_on_topic(bundle, stored.origin)
+
+    def _is_pending(self, stream: Process, span: Range) -> bool:
+        directory = self._directory
+        return any(
+            each.ledger.pending.get(stream, _EMPTY).overlaps(*span) for each in directory.groups
+        ) or any(each.count_jobs(stream, span) for each in directory.declared.values())
+
+    # --- periodic work ----------------------------------------------------------------------------
+
+    def remove_unkept(self, reason: str | None = None) -> None:
+        """Remove the pending messages that this node cannot speak for. `reason` counts them."""
+        for group in self._directory.groups:
+            ledger = group.ledger
+            for stream in [each for each in ledger.pending if not self.keeps(ledger, each)]:
+                ledger.give_up(stream, ledger.pending[stream].ranges(), reason)
+
+    def update_outbox(self) -> None:
+        """Tell the outbox what has changed in the ledgers."""
+        directory = self._directory
+        declared = directory.declared.values()
+        outbox = self.outbox
+        for touched in (
+            *(each.touched for each in declared),
+            *(each.ledger.touched for each in directory.groups),
+        ):
+            if outbox is not None:
+                outbox.touched.merge((stream, seqs.ranges()) for stream, seqs in touched.items())
+            touched.clear()
+        if outbox is not None:
+            outbox.may_evict = all(each.is_loaded for each in declared)
+            outbox.advance()
+
+    def tick(self) -> None:
+        """Apply the outbox's limits, and forget what is known of messages that are gone."""
+        self.remove_unkept()  # no loss: the group no longer names this node
+        self.update_outbox()
+        archive = self.archive
+        archive.trim()
+        if (outbox := self.outbox) is None:
+            return
+        outbox.trim(archive.retained, self._is_pending)
+        outbox.keys.refresh()
+        for declared in self._directory.declared.values():
+            for stream in [each for each in declared.seen if not outbox.held(each)]:
+                if not archive.retained(stream):
+                    del declared.seen[stream]
+                    declared.is_changed = True
+        for group in self._directory.groups:
+            for stream in list(group.ledger.dropped):
+                group.ledger.compact(stream, (archive.retained(stream), outbox.held(stream)))
+
+    def close(self) -> None:
+        """Stop the timers."""
+        self.flush()
+        if self.outbox is not None:
+            self.outbox.close()
+
+
+def _select(index: TopicIndex, is_wanted: Callable[[Process], bool]) -> TopicIndex:
+    selected: TopicIndex = SeqSets()
+    selected.update((key, seqs) for key, seqs in index.items() if is_wanted(key[0]))
+    return selected

@@ -1,0 +1,139 @@
+"""Stores the certificate chains and topic keys that the bundles in an outbox need.
+
+The store's own copies are deleted along with its messages, also by older releases.
+"""
+
+import logging
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping
+
+import attrs
+
+from plumtree_quic.driver.auth.trust import Trust
+from plumtree_quic.errors import WireError
+from plumtree_quic.messages.groups import Process
+from plumtree_quic.messages.keys import KeyRef
+from plumtree_quic.security.private.keyring import Keyring, TopicKey
+from plumtree_quic.store.outbox import OutboxRow, OutboxStore
+from plumtree_quic.wire.outbox import pack_chain, pack_key, read_chain, read_key
+
+logger = logging.getLogger("plumtree_quic")
+
+_CHAIN = "chain "
+_KEY = "key "
+# How often a signer's certificate is checked again.
+RECHECK_INTERVAL_S = 1.0
+
+
+@attrs.define(eq=False, repr=False)
+class OutboxKeys:
+    """Counts the rows that need each chain and key. Call `restore` first."""
+
+    _store: OutboxStore
+    _trust: Trust
+    _keyring: Keyring
+    _chain_counts: Counter[bytes] = attrs.field(factory=Counter)
+    _key_counts: Counter[KeyRef] = attrs.field(factory=Counter)
+    _chains: dict[bytes, tuple[bytes, ...]] = attrs.field(factory=dict)
+    # Each key, and how many of its topics are stored. These references keep it in the keyring.
+    _keys: dict[KeyRef, tuple[TopicKey, int]] = attrs.field(factory=dict)
+    _max_ages_s: dict[bytes, float] = attrs.field(factory=dict)
+    _recheck_at: float = 0.0
+
+    def restore(self, values: Mapping[str, bytes]) -> None:
+        """Load the values of a store. `delete_unused` deletes those that no row needs."""
+        for name, data in values.items():
+            try:
+                self._load(name, data)
+            except (WireError, ValueError):
+                self._store.forget_outbox_value(name)
+                logger.error(
+                    "the outbox's %s is corrupt, so the jobs that need it may fail; check the disk",
+                    name,
+                    extra={"event": "store.corrupt"},
+                )
+
+    def _load(self, name: str, data: bytes) -> None:
+        if name.startswith(_CHAIN):
+            self._chains[bytes.fromhex(name.removeprefix(_CHAIN))] = read_chain(data)
+        elif name.startswith(_KEY):
+            origin, grant, topics = read_key(data)
+            key = TopicKey(origin, grant)
+            key = self._keyring.get(key.ref) or key
+            self._keyring.borrow(key)
+            for topic in topics:
+                self._keyring.add_topic(key, topic)
+            self._keys[key.ref] = key, len(topics)
+
+    def add(self, stream: Process, row: OutboxRow) -> None:
+        """Note a new row, and store what it needs. Call this before the row is stored."""
+        self._chain_counts[row.key_id] += 1
+        if row.key_id not in self._chains:
+            self._save_chain(row.key_id)
+        for ref in _refs_of(stream, row):
+            self._key_counts[ref] += 1
+            if ref not in self._keys:
+                self._save_key(ref)
+
+    def remove(self, stream: Process, row: OutboxRow) -> None:
+        """Undo `add`."""
+        self._chain_counts[row.key_id] -= 1
+        for ref in _refs_of(stream, row):
+            self._key_counts[ref] -= 1
+
+    def refresh(self) -> None:
+        """Store renewed CAs, late keys, and the further topics that `release_refusal` checks."""
+        for key_id in +self._chain_counts:
+            self._save_chain(key_id)
+        for ref in +self._key_counts:
+            self._save_key(ref)
+
+    def _save_chain(self, key_id: bytes) -> None:
+        chain = self._trust.chain_of(key_id) or self._chains.get(key_id, ())
+        if chain != self._chains.get(key_id):
+            self._chains[key_id] = chain
+            self._store.put_outbox_value(_CHAIN + key_id.hex(), pack_chain(chain))
+
+    def _save_key(self, ref: KeyRef) -> None:
+        key = self._keyring.get(ref)
+        if key is not None and self._keys.get(ref) != (key, len(key.topics)):
+            self._keys[ref] = key, len(key.topics)
+            data = pack_key(key.origin, key.grant, tuple(key.topics))
+            self._store.put_outbox_value(_KEY + key.id.hex(), data)
+
+    def delete_unused(self) -> None:
+        """Delete what no row needs. Call this after the rows were deleted."""
+        self._chain_counts = +self._chain_counts
+        self._key_counts = +self._key_counts
+        for key_id in [each for each in self._chains if each not in self._chain_counts]:
+            del self._chains[key_id]
+            self._store.forget_outbox_value(_CHAIN + key_id.hex())
+        for ref in [each for each in self._keys if each not in self._key_counts]:
+            del self._keys[ref]
+            self._store.forget_outbox_value(_KEY + ref[1].hex())
+
+    def chain_of(self, key_id: bytes) -> tuple[bytes, ...]:
+        """Return a signer's chain, or () if it is unknown."""
+        return self._chains.get(key_id, ())
+
+    def is_acceptable(self, key_id: bytes, signed_at: int) -> bool:
+        """Whether replicas would still accept a signature from the outbox."""
+        if key_id not in self._chains:
+            return True
+        now = time.monotonic()
+        if now >= self._recheck_at:
+            self._recheck_at = now + RECHECK_INTERVAL_S
+            self._max_ages_s.clear()
+        if key_id not in self._max_ages_s:
+            self._max_ages_s[key_id] = self._trust.max_bundle_age_s(self._chains[key_id], now)
+        max_age_s = self._max_ages_s[key_id]
+        return max_age_s > max(0.0, time.time() - signed_at / 1000)
+
+    def has_keys(self, stream: Process, row: OutboxRow) -> bool:
+        """Whether the keys of a row's private topics are stored."""
+        return all(ref in self._keys for ref in _refs_of(stream, row))
+
+
+def _refs_of(stream: Process, row: OutboxRow) -> Iterator[KeyRef]:
+    return ((stream[0], key_id) for key_id in row.topic_key_ids if key_id)

@@ -1,0 +1,64 @@
+"""Encodes and decodes the values in an outbox. Each `read_` function raises WireError."""
+
+from collections.abc import Mapping, Sequence
+
+from plumtree_quic.ids import NodeId
+from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.groups import Process
+from plumtree_quic.messages.keepers import MAX_SHAPE_BYTES, Declaration
+from plumtree_quic.wire import keepers, values
+from plumtree_quic.wire.groups import read_node_id, read_rows
+from plumtree_quic.wire.values import MAX_FRAME_BYTES, MAX_ITEMS, read_array, read_bytes, read_text
+
+
+def pack_declared(
+    declaration: Declaration,
+    earlier_topics: Sequence[str] | None,
+    sets: Sequence[Mapping[Process, Intervals]],
+) -> bytes:
+    """Encode a declared group, with its seen, pending and failed messages."""
+    fields = (
+        declaration.name,
+        keepers.pack_topics(declaration.topics),
+        list(map(str, declaration.replicas)),
+        [] if earlier_topics is None else [[keepers.pack_topics(earlier_topics)]],
+        list(map(keepers.pack_whole_set, sets)),
+    )
+    return values.pack(fields)
+
+
+def read_declared(
+    data: bytes,
+) -> tuple[Declaration, tuple[str, ...] | None, list[dict[Process, Intervals]]]:
+    """Reverse `pack_declared`."""
+    fields = values.unpack_array(data, 5)
+    declaration = Declaration(
+        name=read_text(fields[0], MAX_SHAPE_BYTES),
+        topics=keepers.read_topics(fields[1]),
+        replicas=keepers.read_patterns(fields[2]),
+    )
+    earlier = next((keepers.read_topics(row[0]) for row in read_rows(fields[3], 1, 1)), None)
+    (sets,) = read_rows(fields[4:5], 1, 3)
+    return declaration, earlier, list(map(keepers.read_whole_set, sets[:3]))
+
+
+def pack_chain(chain: Sequence[bytes]) -> bytes:
+    """Encode a certificate chain."""
+    return values.pack(chain)
+
+
+def read_chain(data: bytes) -> tuple[bytes, ...]:
+    """Decode a certificate chain."""
+    return tuple(read_bytes(each, 1, MAX_FRAME_BYTES) for each in values.unpack_array(data, 0))
+
+
+def pack_key(origin: NodeId, grant: bytes, topics: Sequence[str]) -> bytes:
+    """Encode a topic key, and the topics that are known to use it."""
+    return values.pack((str(origin), grant, list(map(str, topics))))
+
+
+def read_key(data: bytes) -> tuple[NodeId, bytes, list[str]]:
+    """Reverse `pack_key`."""
+    fields = values.unpack_array(data, 3)
+    topics = [read_text(each, MAX_FRAME_BYTES) for each in read_array(fields[2], MAX_ITEMS)]
+    return read_node_id(fields[0]), read_bytes(fields[1], 1, MAX_FRAME_BYTES), topics

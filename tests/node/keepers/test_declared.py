@@ -1,0 +1,503 @@
+"""Declared groups: their work is kept until it is handled, retried or discarded."""
+
+import asyncio
+
+import pytest
+
+from plumtree_quic import (
+    ConfigError,
+    GiveUp,
+    LocalProtocolError,
+    MemoryStore,
+    NodeClosed,
+    OutboxFull,
+    PlumtreeConfig,
+    StorageConfig,
+    Topic,
+)
+from plumtree_quic.security.cert_cache import SignatureVerdict
+from plumtree_quic.sim.keys import SimCertificateCache
+from plumtree_quic.testing import cluster
+from tests.node.keepers.test_keepers import private, stop  # noqa: F401
+from tests.rigs import inside
+from tests.rigs.durable import Shop, StoreWithoutOutbox, kept, number_of, problems, refusal
+from tests.rigs.effects import shows_effect_of
+from tests.rigs.private import policy_text, quiet_config, virtual
+from tests.rigs.workers import Worker
+
+DAY_S = 86_400
+
+
+async def declare(shop, name="web", *, topics=None, replicas="/node/billing", **options):
+    web = await shop.open(name, **options)
+    web.keep_for("g", topics=topics or shop.topic, replicas=replicas)
+    return web
+
+
+def fail_on(shop, numbers):
+    async def before_call(worker, message):
+        if number_of(message) in numbers:
+            raise GiveUp("a bug")
+
+    shop.before_call = before_call
+
+
+def skip_time(seconds):
+    """Only while no node runs."""
+    asyncio.get_running_loop()._wall_offset_s += seconds
+
+
+def outbox_of(store):
+    contents = store._outbox.contents()
+    return len(contents.rows), sorted(name.split()[0] for name in contents.values)
+
+
+def lost(shop):
+    """Replicas count their own failures."""
+    return {
+        reason: count for reason, count in (+shop.losses).items() if reason != "messages_failed"
+    }
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {"group": ""},
+        {"group": "a:b"},
+        {"topics": None},
+        {"topics": []},
+        {"topics": 3},
+        {"topics": [f"t{number}" for number in range(300)]},
+        {"replicas": None},
+        {"replicas": "billing"},
+        {"replicas": []},
+    ],
+)
+@virtual
+async def test_invalid_declaration_is_rejected(arguments):
+    async with cluster(0) as net:
+        web = net.node("web", store=MemoryStore())
+        with pytest.raises(ConfigError):
+            web.keep_for(**{"group": "g", "topics": "t", "replicas": "/node/b"} | arguments)
+
+
+@virtual
+async def test_declaration_requires_an_outbox_and_cannot_conflict():
+    in_memory = PlumtreeConfig.lan(storage=StorageConfig(enabled=True))
+    async with cluster(0) as net:
+        for options in ({}, {"config": in_memory}, {"store": StoreWithoutOutbox()}):
+            with pytest.raises(ConfigError, match="keep_for requires a store"):
+                net.node("web", **options).keep_for("g", topics="t", replicas="/node/b")
+        web = net.node("web", store=MemoryStore())
+        web.keep_for("g", topics=["a", Topic("b.*")], replicas="/node/b")
+        async with web:
+            web.keep_for("g", topics=[Topic("b.*"), "a"], replicas=["/node/b"])
+            with pytest.raises(ConfigError, match="already declared"):
+                web.keep_for("g", topics="a", replicas="/node/b")
+        with pytest.raises(NodeClosed):
+            await web.failed("g")
+
+
+@pytest.mark.parametrize("has_met_a_replica", [False, True])
+@virtual
+async def test_private_and_large_work_outlives_the_store_and_restarts(has_met_a_replica, private):  # noqa: F811
+    config = quiet_config(max_message_size=1 << 20)
+    async with cluster(0, policy=private, config=config) as net:
+        shop, store = Shop(net, "pay.new"), MemoryStore()
+        await declare(shop, "web#1", store=store)
+        if has_met_a_replica:
+            await shop.add(1)
+            await shop.publish(3)
+            await asyncio.sleep(1)
+            await shop.stop()
+        for padding in (0, 300_000, 0, 0):
+            await shop.publish(1, padding=padding)
+        net.crash(shop.web)  # before the last jobs are in a saved ledger
+        skip_time(3 * DAY_S)
+        web = await shop.open("web#2", store=store)  # the declaration is stored
+        await shop.publish(2)
+        await asyncio.sleep(10)
+        assert (kept(web).pending, kept(web).is_declared) == (6, True)
+        assert kept(web).oldest_s > 3 * DAY_S
+        assert "has no replica" in problems(web)
+        await shop.add()
+        await asyncio.sleep(10)
+        assert (shop.missing, shop.repeats, shop.is_ordered, lost(shop)) == ([], 0, True, {})
+        assert (problems(web), outbox_of(store)) == ("", (0, ["declared"]))
+
+
+@virtual
+async def test_late_declaration_takes_the_retained_work_that_is_not_finished():
+    async with cluster(1) as net:
+        shop = Shop(net)
+        web = await shop.open(store=MemoryStore(retention_s=30))
+        await shop.add(1)
+        await shop.publish(3)
+        await asyncio.sleep(1)
+        await shop.stop()
+        await shop.publish(4)
+        web.keep_for("g", topics="orders", replicas="/node/billing")
+        await asyncio.sleep(100)
+        assert (kept(web).pending, web.stats()["outbox_messages"]) == (4, 4)
+        await shop.add(1)
+        await asyncio.sleep(5)
+        assert (shop.missing, shop.repeats, lost(shop)) == ([], 0, {})
+
+
+@pytest.mark.parametrize("limit", ["messages", "bytes"])
+@virtual
+async def test_full_outbox_rejects_only_declared_work(limit):
+    limits = {"messages_max": 30} if limit == "messages" else {"bytes_max": 330_000}
+    async with cluster(1) as net:
+        shop = Shop(net)
+        web = await declare(shop, store=MemoryStore(**limits))
+        with pytest.raises(OutboxFull):
+            await web.broadcast_many([bytes(11_000)] * 31, "orders")
+        await shop.publish(9, padding=10_000)
+        await asyncio.sleep(1)
+        assert "a third full" not in problems(web)
+        with pytest.raises(OutboxFull, match=r"group 'g'.*nothing was sent"):
+            await shop.publish(100, padding=10_000, interval_s=0)
+        shop.sent -= 1
+        assert 29 <= shop.sent <= 36
+        await web.broadcast(b"", "other")
+        await asyncio.sleep(1)
+        assert "a third full" in problems(web)
+        await shop.add(1)
+        await asyncio.sleep(5)
+        await shop.publish(20, padding=10_000)
+        await asyncio.sleep(5)
+        assert (shop.missing, len(shop.calls), lost(shop), problems(web)) == ([], shop.sent, {}, "")
+
+
+@virtual
+async def test_undeclared_work_yields_and_its_loss_is_reported():
+    async with cluster(1) as net:
+        shop = Shop(net)
+        web = await declare(shop, store=MemoryStore(messages_max=20))
+        async with Worker(net.node("other"), "mail", group="mail", durable=True).node:
+            await asyncio.sleep(5)
+        for _ in range(15):
+            await web.broadcast(b"", "mail")
+            await asyncio.sleep(0.1)
+        await shop.publish(20)
+        await asyncio.sleep(60)
+        assert lost(shop) == {"kept_expired": 15}
+        await shop.add(1)
+        await asyncio.sleep(5)
+        assert shop.missing == []
+
+
+@shows_effect_of("storage.work_retention")
+@pytest.mark.parametrize(
+    ("retention_s", "work_retention", "is_kept"),
+    [(300, None, True), (60, None, False), (60, 1_000, True), (300, 310, False)],
+)
+@virtual
+async def test_work_retention_bounds_undeclared_work(retention_s, work_retention, is_kept):
+    config = quiet_config(storage=StorageConfig(work_retention=work_retention))
+    async with cluster(0, config=config) as net:
+        shop, store = Shop(net), MemoryStore(retention_s=retention_s)
+        await shop.open(store=store)
+        await shop.add(1)
+        await shop.stop()
+        await shop.publish(3)
+        await asyncio.sleep(400)
+        await shop.add(1)
+        await asyncio.sleep(5)
+        expected = ([], {}) if is_kept else ([0, 1, 2], {"kept_expired": 3})
+        assert (shop.missing, lost(shop), outbox_of(store)) == (*expected, (0, []))
+
+
+@virtual
+async def test_only_matching_identities_finish_the_work():
+    async with cluster(1) as net:
+        shop, impostors = Shop(net), Shop(net)
+        web = await declare(shop)
+        impostors.names = shop.names
+        await impostors.add(1, "evil", replicas="/node/*")
+        await shop.publish(5)
+        await asyncio.sleep(10)
+        assert (len(impostors.calls), kept(web).pending, kept(web).replicas) == (5, 5, 0)
+        assert "no replica that matches replicas=" in problems(web)
+        await shop.add(1)
+        await asyncio.sleep(5)
+        assert (shop.missing, kept(web).pending) == ([], 0)
+
+
+@virtual
+async def test_work_stays_when_replicas_or_the_declaration_drop_its_topic():
+    async with cluster(1) as net:
+        shop, store = Shop(net), MemoryStore(retention_s=30)
+        await declare(shop, topics=["orders", "refunds"], store=store)
+        await shop.add(1, topic=["orders", "refunds"])
+        await shop.stop()
+        await shop.publish(2, topic="refunds")
+        await shop.publish(2)
+        await shop.add(1)
+        await asyncio.sleep(60)
+        assert "do not subscribe to" in problems(shop.web)
+        for _ in range(2):
+            net.crash(shop.web)
+            await declare(shop, store=store)
+            await shop.web.broadcast(b"not kept", "refunds")
+            await asyncio.sleep(60)
+        assert (shop.missing, kept(shop.web).pending) == ([0, 1], 2)
+        await shop.stop()
+        await shop.add(1, topic=["orders", "refunds"])
+        await asyncio.sleep(5)
+        assert (shop.missing, shop.repeats, lost(shop)) == ([], 0, {})
+
+
+@virtual
+async def test_failed_jobs_survive_restarts_and_are_retried_for_their_readers(private):  # noqa: F811
+    config = quiet_config(max_message_size=1 << 20)
+    async with cluster(0, policy=private, config=config) as net:
+        shop, store = Shop(net, "pay.new"), MemoryStore(messages_max=13)
+        await declare(shop, "web#1", store=store)  # it may not read the topic
+        fail_on(shop, broken := {1, 2, 3})
+        await shop.add(1)
+        ids = [(await shop.publish(1, padding=300_000 * (n == 2))).id for n in range(4)]
+        await asyncio.sleep(5)
+        await shop.stop()
+        net.crash(shop.web)
+        skip_time(3 * DAY_S)
+        private.write_text(policy_text(["billing", "archive", "newcomer"]))
+        web = await shop.open("web#2", store=store)
+        newcomer = Worker(net.node("newcomer"), "pay.new", group=None)
+        await newcomer.node.start()
+        await shop.add(1)
+        assert [(job.id, job.topic) for job in await web.failed("g")] == [
+            (each, "pay.new") for each in ids[1:]
+        ]
+        assert [job.id for job in await web.failed("g", limit=1)] == ids[1:2]
+        assert (kept(web).failed, "has failed jobs" in problems(web)) == (3, True)
+        assert await web.retry_failed("g", [str(ids[1])]) == 1  # it fails again
+        await asyncio.sleep(5)
+        broken.clear()
+        assert await web.discard_failed("g", [ids[3], ids[3]]) == 1
+        assert await asyncio.gather(web.retry_failed("g"), web.retry_failed("g")) == [2, 0]
+        await asyncio.sleep(5)
+        headers = [dict(message.headers) for message in shop.replicas[0].started[1:]]
+        assert sorted(headers, key=lambda each: each["replay.id"]) == [
+            {"replay.id": str(ids[1]), "replay.count": "2", "replay.group": "g"},
+            {"replay.id": str(ids[2]), "replay.count": "1", "replay.group": "g"},
+        ]
+        assert (shop.missing, shop.repeats, newcomer.started, lost(shop)) == ([3], 0, [], {})
+        assert (problems(web), outbox_of(store)) == ("", (0, ["declared"]))
+
+
+@virtual
+async def test_unknown_group_or_id_changes_nothing():
+    async with cluster(1) as net:
+        shop = Shop(net)
+        with pytest.raises(ConfigError, match="has not declared"):
+            await net[0].failed("g")
+        web = await declare(shop)
+        fail_on(shop, {0})
+        await shop.add(1)
+        failed, handled = [(await shop.publish(1, interval_s=1)).id for _ in range(2)]
+        for call in (web.retry_failed, web.discard_failed):
+            with pytest.raises(ConfigError, match="has not declared"):
+                await call("other")
+            for bad in (handled, "nonsense", f"{str(failed)[:-1]}²", ""):
+                with pytest.raises(ConfigError, match="not a failed job"):
+                    await call("g", [failed, bad])
+            with pytest.raises(ConfigError, match="list of message IDs"):
+                await call("g", str(failed))
+            assert await call("g", []) == 0
+        assert [job.id for job in await web.failed("g")] == [failed]
+
+
+@virtual
+async def test_job_that_cannot_be_retried_stays_and_does_not_block_the_others():
+    async with cluster(1) as net:
+        shop = Shop(net)
+        web = await declare(shop)
+        fail_on(shop, broken := {0, 1})
+        await shop.add(1)
+        receipt = await web.broadcast(b"0", "orders", headers={"full": "x" * 1_000})
+        await web.broadcast(b"1", "orders")
+        await asyncio.sleep(2)
+        broken.clear()
+        with pytest.raises(ConfigError, match=r"1 of 2 failed jobs.*headers"):
+            await web.retry_failed("g")
+        await asyncio.sleep(2)
+        assert (shop.calls, [job.id for job in await web.failed("g")]) == ([1], [receipt.id])
+
+
+@virtual
+async def test_finished_and_failed_jobs_of_a_bundle_do_not_run_again():
+    async with cluster(1) as net:
+        shop, store = Shop(net, call_s=0, key=None, order="unordered", retries=9), MemoryStore()
+        await declare(shop, store=store)
+        await shop.web.broadcast(b"", "other")
+        started = []
+
+        async def before_call(worker, message):
+            started.append(number := number_of(message))
+            if number % 2 and len(shop.calls) < 1_200:
+                await asyncio.Event().wait()
+            if number % 10 == 0:
+                raise GiveUp("a bug")
+
+        shop.before_call = before_call
+        await shop.add(1, concurrency=1_000)
+        await shop.web.broadcast_many([b"%d" % number for number in range(1_900)], "orders")
+        await asyncio.sleep(5)
+        shop.crash()
+        net.crash(shop.web)
+        started.clear()
+        shop.calls += range(1_200)
+        web = await shop.open(store=store)
+        await shop.add(1, concurrency=1_000)
+        await asyncio.sleep(60)
+        assert sorted(started) == list(range(1, 1_900, 2))
+        assert (kept(web).pending, kept(web).failed) == (0, 190)
+
+
+@virtual
+async def test_failure_is_not_hidden_by_a_named_keeper():
+    async with cluster(0) as net:
+        shop, store = Shop(net, call_s=1, keepers="/node/archive"), MemoryStore()
+        await net.node("archive", store=MemoryStore()).start()
+        await declare(shop, store=store)
+        await shop.add(1)
+
+        async def fail_later(worker, message):
+            await asyncio.sleep(3)
+            raise GiveUp("a bug")
+
+        shop.before_call = fail_later
+        receipt = await shop.publish(1, interval_s=2)
+        net.crash(shop.web)
+        await asyncio.sleep(10)
+        await shop.stop()
+        await shop.add(1)
+        web = await shop.open(store=store)
+        await asyncio.sleep(40)
+        assert [job.id for job in await web.failed("g")] == [receipt.id]
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+@virtual
+async def test_jobs_that_may_have_run_during_a_restart_are_marked(is_replaced):
+    async with cluster(1) as net:
+        shop, store = Shop(net, call_s=10), MemoryStore()
+        await shop.open(store=store)
+        await shop.add(1, concurrency=1)
+        await shop.publish(3, interval_s=1)
+        await stop(shop.web)
+        if is_replaced:
+            await asyncio.sleep(30)
+            await shop.stop()
+            await shop.add(1)
+        await shop.open(store=store)
+        await shop.publish(1)
+        await asyncio.sleep(60)
+        marked = [each.redelivered for each in shop.replicas[0].started]
+        assert sorted(marked) == [False, *[is_replaced] * 3]
+
+
+@virtual
+async def test_accepted_by_waits_for_a_job_that_only_the_outbox_has():
+    async with cluster(1) as net:
+        shop = Shop(net)
+        await declare(shop, store=MemoryStore(retention_s=1))
+        receipt = await shop.publish(1, interval_s=60)
+        assert "still keeps it" in await refusal(receipt)
+        await shop.add(1)
+        assert await refusal(receipt, timeout=10) == ""
+
+
+@virtual
+async def test_forget_group_discards_the_work_and_the_declaration():
+    async with cluster(1) as net:
+        shop, store = Shop(net), MemoryStore()
+        web = await declare(shop, store=store)
+        fail_on(shop, {0})
+        await shop.add(1)
+        await shop.publish(2, interval_s=1)
+        with pytest.raises(LocalProtocolError):
+            web.forget_group("g")
+        await shop.stop()
+        await shop.publish(3, interval_s=1)
+        assert web.forget_group("g") == 4
+        await shop.publish(1, interval_s=3)
+        assert (lost(shop), outbox_of(store), problems(web)) == ({"kept_abandoned": 4}, (0, []), "")
+
+
+@virtual
+async def test_outbox_in_memory_reports_its_jobs_at_shutdown():
+    async with cluster(1) as net:
+        shop = Shop(net)
+        web = await declare(shop)
+        await shop.publish(3)
+        await stop(web)
+        assert lost(shop) == {"kept_abandoned": 3}
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+@virtual
+async def test_missing_row_does_not_block_the_others(is_restarted):
+    async with cluster(1) as net:
+        shop, store = Shop(net), MemoryStore(retention_s=1)
+        await declare(shop, store=store)
+        await shop.add(1)
+        await shop.stop()
+        receipt = await shop.publish(3, interval_s=20)
+        await asyncio.sleep(40)
+        store.forget_outbox_rows(next(iter(store._seen)), [(receipt.id.seq - 1,) * 2])
+        if is_restarted:
+            net.crash(shop.web)
+            await shop.open(store=store)
+        await shop.add(1)
+        await asyncio.sleep(20)
+        assert (shop.missing, lost(shop), kept(shop.web).pending) == ([1], {"kept_expired": 1}, 0)
+
+
+@virtual
+async def test_corrupt_declaration_keeps_the_work_until_it_is_declared_again():
+    async with cluster(0) as net:
+        shop, store = Shop(net), MemoryStore()
+        await declare(shop, store=store)
+        fail_on(shop, {0})
+        await shop.add(1)
+        await shop.publish(2, interval_s=1)
+        await shop.stop()
+        await shop.publish(2, interval_s=1)
+        net.crash(shop.web)
+        store.put_outbox_value("declared g", b"")
+        skip_time(3 * DAY_S)
+        web = await shop.open(store=store)
+        await asyncio.sleep(20)
+        assert "corrupt record" in problems(web)
+        web.keep_for("g", topics="orders", replicas="/node/billing")
+        await shop.add(1)
+        await asyncio.sleep(5)
+        assert (shop.missing, shop.repeats, kept(web).failed, lost(shop)) == ([0], 0, 1, {})
+
+
+@pytest.mark.parametrize(("age_s", "is_failed"), [(DAY_S - 600, False), (DAY_S + 600, True)])
+@virtual
+async def test_day_old_job_with_an_expired_certificate_has_failed(age_s, is_failed, monkeypatch):
+    async with cluster(0) as net:
+        shop, store = Shop(net), MemoryStore()
+        await declare(shop, store=store)
+        await shop.publish(3)
+        verdicts = {inside.keys(shop.web).signer.key_id: SignatureVerdict.OUT_OF_DATES}
+        monkeypatch.setattr(  # simulated certificates have no dates
+            SimCertificateCache,
+            "_check_trusted_now",
+            lambda _, key_id: verdicts.get(key_id, SignatureVerdict.GOOD),
+        )
+        net.crash(shop.web)
+        skip_time(age_s)
+        web = await shop.open(store=store)
+        await shop.add(1)
+        await shop.publish(1, interval_s=10)
+        expected = [0, 1, 2] if is_failed else []
+        assert (shop.missing, len(await web.failed("g"))) == (expected, len(expected))
+        await web.retry_failed("g")
+        await asyncio.sleep(2)
+        assert (shop.missing, shop.repeats, +shop.losses, problems(web)) == ([], 0, {}, "")
