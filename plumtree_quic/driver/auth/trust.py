@@ -7,6 +7,7 @@ import attrs
 from plumtree_quic.driver.auth.signing import AppData
 from plumtree_quic.errors import ConfigError, NotAllowed
 from plumtree_quic.ids import MemberKey, NodeId, member_key
+from plumtree_quic.messages.notices import Notice
 from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.security.cert_cache import SignatureVerdict
 from plumtree_quic.security.pki.credentials import Credentials
@@ -118,6 +119,14 @@ class Trust:
             driver.penalties.on_signature_rejected(sender, rejection)
             return False
         return driver.admission.is_authorized(bundle, origin)
+
+    def notice_rejection(self, notice: Notice, now: float) -> str:
+        """Return why a group notice is not from an identity that could be a member, or ""."""
+        policy = self._driver.policy
+        if not policy.may_join(notice.signer) or policy.denies((), notice.signer):
+            return SignatureVerdict.NOT_ALLOWED.value
+        verdict = self._driver.keys.verifier.check_notice(notice, now)
+        return "" if verdict is SignatureVerdict.GOOD else verdict.value
 
     def report_malformed(self, origin: MemberKey, reason: str) -> None:
         """Penalize the origin of a signed bundle that cannot be decoded."""
