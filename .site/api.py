@@ -134,7 +134,8 @@ modules are private, and can change in any release.
 | --- | --- |
 | `plumtree_quic`, `plumtree_quic.errors`, `plumtree_quic.testing` | Everything in `__all__` |
 | `plumtree_quic.typed` | Everything in `__all__` |
-| `plumtree_quic.store.contract`, `plumtree_quic.store.outbox` | Everything in `__all__`, for writing your own store |
+| `plumtree_quic.store.contract`, `plumtree_quic.store.outbox` | \
+Everything in `__all__`, for writing your own store |
 | `plumtree_quic.store.memory`, `plumtree_quic.store.sqlite` | Everything in `__all__` |
 | `plumtree_quic.admin.exits` | `exit_status` |
 | `plumtree_quic.admin.metrics` | `NodeMetrics`, `render` |

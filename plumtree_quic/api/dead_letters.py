@@ -11,6 +11,8 @@ from plumtree_quic.api.message import Message
 from plumtree_quic.config.arguments import invalid_argument
 from plumtree_quic.config.patterns import PatternTree
 from plumtree_quic.errors import ConfigError, PlumtreeError
+from plumtree_quic.ids import NodeId
+from plumtree_quic.wire.headers import MAX_HEADERS_BYTES
 
 SOURCE_TOPIC_HEADER = "dead-letter.topic"
 """Marks a dead letter. The node checks that publishing it reveals no private message."""
@@ -23,6 +25,8 @@ REPLAY_GROUP_HEADER = "replay.group"
 # These limits keep the headers below 1,024 bytes.
 MAX_ID_BYTES = 255
 _MAX_ERROR_CHARACTERS = 64
+# The names of the `replay.` headers, their separators, an epoch, a sequence number and a count.
+_RETRY_HEADER_BYTES = 90
 _REPLAY_COUNT = re.compile(r"[0-9]{1,9}")
 
 
@@ -81,6 +85,16 @@ def retry_headers(job: Message, group: str) -> dict[str, str]:
         "replay.count": str(int(count) + 1 if _REPLAY_COUNT.fullmatch(count) else 1),
         REPLAY_GROUP_HEADER: group,
     }
+
+
+def check_room_for_retry(packed: bytes, origin: NodeId, group: str) -> None:
+    """Raise ConfigError if `retry_headers` might not fit beside a job's packed headers."""
+    limit = MAX_HEADERS_BYTES - _RETRY_HEADER_BYTES - len(origin.name) - len(group)
+    if len(packed) > limit and SOURCE_TOPIC_HEADER not in wire.read_headers(packed):
+        raise ConfigError(
+            f"headers are {len(packed)} bytes long, but the limit is {limit} for the work of group "
+            f"{group!r}, because a retry adds its own; nothing was sent"
+        )
 
 
 def replay_filter(topics: str | Collection[str]) -> PatternTree[bool]:

@@ -12,8 +12,8 @@ from plumtree_quic.driver.auth.trust import Trust
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages.groups import MAX_REPORT_RANGES, ForwardedBundle, Process, SeqRanges
-from plumtree_quic.messages.keepers import MAX_FORMER_IDS, MAX_QUESTIONS, Answer, Offer
+from plumtree_quic.messages.groups import ForwardedBundle, Process, SeqRanges
+from plumtree_quic.messages.keepers import MAX_FORMER_IDS, MAX_QUESTIONS, MAX_RANGES, Answer, Offer
 from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.node.keepers.archive import Archive
 from plumtree_quic.node.keepers.own_streams import OwnStreams
@@ -22,6 +22,7 @@ from plumtree_quic.proto.groups.page_size import PAGE_BYTES, PageSize
 from plumtree_quic.proto.groups.sets import SeqSets
 from plumtree_quic.proto.keepers.kept_group import FIRST_CALL_TIMEOUT_S, KeptGroup
 from plumtree_quic.proto.keepers.ledger import TopicIndex
+from plumtree_quic.proto.keepers.refusals import Refusals
 from plumtree_quic.store.contract import StoredBundle
 
 # Keeps the calls below the replica's rate limit, however often `wake` is set.
@@ -47,6 +48,7 @@ class Courier:
     _rtt_s: Callable[[NodeId], float]
     _before_offer: Callable[[], None]
     _on_answer: Callable[[KeptGroup], Awaitable[None]]
+    refusals: Refusals
     wake: asyncio.Event = attrs.field(factory=asyncio.Event)
     _page_size: PageSize = attrs.field(factory=PageSize)
     # For each stream, the last message in a large page that a replica has rejected.
@@ -97,7 +99,7 @@ class Courier:
                 # A large message counts as offered once all of its chunks are.
                 if not bundle.chunk_index:
                     span = (seqs.lowest, bundle.first - 1)
-                    group.on_offered(target, stream, span, time.monotonic())
+                    self._on_offered(target, stream, span)
                     if not group.room:
                         return
                 page = []
@@ -108,7 +110,12 @@ class Courier:
             size += bundle_size
             count += bundle.count
         if await self._send(target, member, page):
-            group.on_offered(target, stream, (seqs.lowest, seqs.highest), time.monotonic())
+            self._on_offered(target, stream, (seqs.lowest, seqs.highest))
+
+    def _on_offered(self, target: Process, stream: Process, span: Range) -> None:
+        self._group.on_offered(target, stream, span, time.monotonic())
+        if self._group.ledger.declared is not None:
+            self.refusals.on_offered(target, stream, span)
 
     def _page_limit(self, member: NodeId, stream: Process, first: int) -> int:
         """Return the maximum size of a page that begins with this message."""
@@ -125,26 +132,6 @@ class Courier:
         outbox = self._archive.outbox
         return self._trust.chain_of(key_id) or (outbox.keys.chain_of(key_id) if outbox else ())
 
-    async def _send(self, target: Process, member: NodeId, page: list[StoredBundle]) -> bool:
-        """Send a page and its finished messages, and return whether the replica has taken it."""
-        part: list[StoredBundle] = []
-        done: list[Range] = []
-        for stored in page:
-            finished = self._finished_in(stored.bundle)
-            if part and len(done) + len(finished) > MAX_REPORT_RANGES:
-                if not await self._make_call(target, member, part, _rows(part[0], done)):
-                    return False
-                part = []
-                done = []
-            while len(finished) > MAX_REPORT_RANGES:
-                excess = finished[:-MAX_REPORT_RANGES][:MAX_REPORT_RANGES]
-                if not await self._make_call(target, member, [], _rows(stored, excess)):
-                    return False
-                del finished[: len(excess)]
-            part.append(stored)
-            done += finished
-        return await self._make_call(target, member, part, _rows(part[0], done) if done else ())
-
     def _finished_in(self, bundle: Bundle) -> list[Range]:
         stream = (bundle.origin, bundle.epoch)
         index: TopicIndex = SeqSets()
@@ -152,9 +139,16 @@ class Courier:
             self._archive.index(bundle, index)
         return self._group.finished_in(stream, bundle.first, index, is_own=stream in self._own)
 
-    async def _make_call(
-        self, target: Process, member: NodeId, page: list[StoredBundle], done: SeqRanges = ()
-    ) -> bool:
+    def _done_rows(self, page: list[StoredBundle]) -> SeqRanges:
+        """Return the finished messages of a page, in rows that a replica accepts."""
+        spans = (span for stored in page for span in self._finished_in(stored.bundle))
+        done = Intervals.of(spans).ranges()
+        stream = (page[0].bundle.origin, page[0].bundle.epoch)
+        starts = range(0, len(done), MAX_RANGES)
+        return tuple((stream, tuple(done[start : start + MAX_RANGES])) for start in starts)
+
+    async def _send(self, target: Process, member: NodeId, page: list[StoredBundle]) -> bool:
+        """Make one call, and return whether the replica has taken the page."""
         group = self._group
         # A replica ignores the streams whose publisher an offer does not list.
         max_questions = MAX_QUESTIONS if self._own.fits_in_offer else MAX_FORMER_IDS - 1
@@ -165,7 +159,9 @@ class Courier:
             ForwardedBundle(each.origin, chains.pop(each.bundle.key_id, ()), each.bundle.raw)
             for each in page
         )
-        full_offer = attrs.evolve(offer, bundles=bundles, done=done or offer.done)
+        full_offer = attrs.evolve(
+            offer, bundles=bundles, done=self._done_rows(page) if page else offer.done
+        )
         handler = group.ledger.handler
         size = sum(map(_size_of, page))
         sent_at = time.monotonic()
@@ -192,11 +188,6 @@ class Courier:
             each: seq for each, seq in self._rejected_through.items() if each in pending
         }
         self._rejected_through[stream] = last
-
-
-def _rows(stored: StoredBundle, ranges: list[Range]) -> SeqRanges:
-    stream = (stored.bundle.origin, stored.bundle.epoch)
-    return ((stream, tuple(Intervals.of(ranges).ranges())),) if ranges else ()
 
 
 def _size_of(stored: StoredBundle) -> int:

@@ -68,7 +68,7 @@ class Discovery:
     _config: PlumtreeConfig
     _ledgers: Mapping[str, bytes]
     _contents: OutboxContents | None
-    _set_admission: Callable[[Callable[[str, Sequence[bytes]], None]], None]
+    _set_admission: Callable[[Callable[[str, Sequence[bytes], bytes], None]], None]
     keeper: Keeper | None = None
     has_published: bool = False
     # For each group whose replicas have all left or failed, the warning to log, or "" once it was.

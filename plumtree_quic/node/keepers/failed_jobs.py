@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
 from itertools import islice
 
 import attrs
@@ -15,12 +15,13 @@ from plumtree_quic.errors import ConfigError, MessageTooLarge, NotAllowed, Plumt
 from plumtree_quic.ids import MessageId, member_key
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
+from plumtree_quic.messages.signed import Range
 from plumtree_quic.node.keepers.declarations import undeclared_error
 from plumtree_quic.node.keepers.holdings import Holdings
 from plumtree_quic.node.keepers.outbox import SLICE_ROWS
 from plumtree_quic.node.pubsub.broadcaster import Broadcaster
 from plumtree_quic.node.pubsub.encryption import Decrypter
-from plumtree_quic.proto.groups.sets import SeqSets
+from plumtree_quic.proto.groups.sets import SeqSets, size_of
 from plumtree_quic.proto.keepers.declared import DeclaredGroup
 from plumtree_quic.proto.keepers.directory import Directory
 from plumtree_quic.store.contract import StoredBundle
@@ -57,19 +58,21 @@ class FailedJobs:
                 continue
             held = [sets for group in groups for sets in group.held_sets()]
             failed = Intervals.of(islice(self._undeliverable(declared, stream, held), SLICE_ROWS))
-            if failed:
-                declared.finish(stream, failed.ranges(), failed.ranges())
-                logger.warning(
-                    "%d jobs of group %r have failed, because the certificate that signed them has "
-                    "expired or is rejected, or their key is lost; a retry signs them again",
-                    failed.size,
-                    declared.name,
-                    extra={"event": "group.failed"},
-                )
+            reason = "their certificate has expired or is rejected, or their key is lost"
+            _fail(declared, stream, failed.ranges(), reason)
+
+    def fail_refused(self, declared: DeclaredGroup, refused: Mapping[Process, list[Range]]) -> None:
+        """Fail the jobs that one ledger's replicas have refused, unless another's hold them."""
+        for stream, ranges in refused.items():
+            failed = declared.owed(stream, ranges)
+            for group in self._directory.serving(declared):
+                for held in group.held_sets():
+                    failed = held.missing(stream, failed)
+            _fail(declared, stream, failed, "every replica rejects them, or cannot read them")
 
     def _undeliverable(
         self, declared: DeclaredGroup, stream: Process, held: list[SeqSets[Process]]
-    ) -> Iterable[tuple[int, int]]:
+    ) -> Iterable[Range]:
         for first, last in declared.pending.outside(stream, held):
             for seq in range(first, last + 1):
                 if self._is_deliverable(stream, seq):
@@ -218,6 +221,18 @@ class FailedJobs:
             extra = {"event": "group.failed"}
             logger.warning("%d failed jobs of group %r were %s", count, name, outcome, extra=extra)
             await self._save()
+
+
+def _fail(declared: DeclaredGroup, stream: Process, ranges: list[Range], reason: str) -> None:
+    if ranges:
+        declared.finish(stream, ranges, ranges)
+        logger.warning(
+            "%d jobs of group %r have failed, because %s; retry or discard them",
+            size_of(ranges),
+            declared.name,
+            reason,
+            extra={"event": "group.failed"},
+        )
 
 
 def _open(decrypter: Decrypter, bundles: Iterable[StoredBundle]) -> list[Message]:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import attrs
 
+from plumtree_quic.api.dead_letters import check_room_for_retry
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import OutboxFull
 from plumtree_quic.ids import NodeId, member_key
@@ -124,11 +125,13 @@ class Holdings:
 
     # --- new messages -----------------------------------------------------------------------------
 
-    def admit(self, topic: str, payloads: Sequence[bytes]) -> None:
-        """Raise OutboxFull if these are declared work that does not fit."""
+    def admit(self, topic: str, payloads: Sequence[bytes], headers: bytes) -> None:
+        """Raise OutboxFull if declared work does not fit, or ConfigError if a retry would not."""
         names = [name for name, each in self._directory.declared.items() if each.topics.find(topic)]
         if not names or (outbox := self.outbox) is None:
             return
+        if headers:
+            check_room_for_retry(headers, self._driver.node_id, max(names, key=len))
         count = self._unbundled_count + len(payloads)
         size = sum(map(len, payloads))
         if not outbox.has_room(count, size):

@@ -43,6 +43,7 @@ from plumtree_quic.proto.keepers.kept_group import (
     SWEEP_INTERVAL_S,
     KeptGroup,
 )
+from plumtree_quic.proto.keepers.refusals import Refusals
 from plumtree_quic.store.contract import MessageStore
 from plumtree_quic.store.outbox import OutboxContents, OutboxStore
 from plumtree_quic.wire.keepers import pack_offer, read_answer
@@ -204,6 +205,7 @@ class Keeper:
             rtt_s=self._requests.transport.channel.large_builtin_rtt_s,
             before_offer=self.holdings.flush,
             on_answer=self._on_answer,
+            refusals=Refusals(group),
         )
 
     def _is_linked(self, member: NodeId) -> bool:
@@ -311,6 +313,9 @@ class Keeper:
             for declared in directory.declared.values():
                 if not directory.is_greeting(declared):
                     self.failed_jobs.fail_undeliverable(declared, now)
+        for group, courier in self._couriers.items():
+            if group.ledger.declared is not None:
+                self.failed_jobs.fail_refused(group.ledger.declared, courier.refusals.take(now))
         self._inquiries.tick(now)
         if self._store is not None and self._store.failing:
             self._commit_outbox()  # which can make room on a full disk

@@ -62,7 +62,7 @@ class Broadcaster:
     _spans: "Spans | None"  # None if tracing is off
     join_buffer: JoinBuffer | None = None
     after_send: Callable[[], Awaitable[None]] | None = None
-    admit: Callable[[str, Sequence[bytes]], None] | None = None
+    admit: Callable[[str, Sequence[bytes], bytes], None] | None = None
     reject_reason: str = ""
     stall: PublishStall = attrs.field(factory=PublishStall)
     # Validated topics that `_policy` allows this node to publish to.
@@ -129,7 +129,7 @@ class Broadcaster:
         packed_headers = wire.pack_headers(headers) if headers is not None else b""
         if self.admit is not None:
             self._check_sendable(self._state.driver_for_broadcast(ignores_drain), payloads, topic)
-            self.admit(topic, payloads)
+            self.admit(topic, payloads, packed_headers)
         send = self._send if self._spans is None else self._send_traced
         if ignores_drain:
             send = partial(send, ignores_drain=True)

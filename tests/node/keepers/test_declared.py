@@ -312,18 +312,52 @@ async def test_unknown_group_or_id_changes_nothing():
 @virtual
 async def test_job_that_cannot_be_retried_stays_and_does_not_block_the_others():
     async with cluster(1) as net:
+        shop, store = Shop(net), MemoryStore()
+        await declare(shop, topics=["orders", "refunds"], store=store)
+        fail_on(shop, broken := {0, 1})
+        await shop.add(1, topic=["orders", "refunds"])
+        receipt = await shop.publish(1, topic="refunds")
+        await shop.publish(1, interval_s=3)
+        net.crash(shop.web)
+        broken.clear()
+        web = await declare(shop, store=store)
+        with pytest.raises(ConfigError, match=r"1 of 2 failed jobs.*no longer declared"):
+            await web.retry_failed("g")
+        await asyncio.sleep(10)
+        assert (shop.calls, [job.id for job in await web.failed("g")]) == ([1], [receipt.id])
+
+
+@virtual
+async def test_job_is_accepted_only_if_its_headers_leave_room_for_a_retry():
+    async with cluster(1) as net:
         shop = Shop(net)
         web = await declare(shop)
-        fail_on(shop, broken := {0, 1})
+        fail_on(shop, broken := {0})
         await shop.add(1)
-        receipt = await web.broadcast(b"0", "orders", headers={"full": "x" * 1_000})
-        await web.broadcast(b"1", "orders")
+        with pytest.raises(ConfigError, match="the limit is 930"):
+            await web.broadcast(b"0", "orders", headers={"a": "x" * 928})
+        await web.broadcast(b"", "other", headers={"a": "x" * 1_000})
+        await web.broadcast(b"0", "orders", headers={"a": "x" * 927})
         await asyncio.sleep(2)
         broken.clear()
-        with pytest.raises(ConfigError, match=r"1 of 2 failed jobs.*headers"):
-            await web.retry_failed("g")
+        assert await web.retry_failed("g") == 1
         await asyncio.sleep(2)
-        assert (shop.calls, [job.id for job in await web.failed("g")]) == ([1], [receipt.id])
+        assert shop.calls == [0]
+
+
+@pytest.mark.parametrize("is_taken", [False, True])
+@virtual
+async def test_job_that_every_replica_rejects_has_failed(is_taken, monkeypatch):
+    monkeypatch.setattr("plumtree_quic.proto.keepers.refusals.CHECK_INTERVAL_S", 70.0)
+    async with cluster(0, config=quiet_config()) as net:
+        shop = Shop(net, call_s=1_000 * is_taken, key=None, order="unordered")
+        web = await declare(shop)
+        await shop.add(2, node_options={"rejected": [b"0"]})
+        await shop.add(int(is_taken))
+        receipt = await shop.publish(1, interval_s=60)
+        assert await web.failed("g") == []
+        await asyncio.sleep(160)
+        assert [job.id for job in await web.failed("g")] == ([] if is_taken else [receipt.id])
 
 
 @virtual
