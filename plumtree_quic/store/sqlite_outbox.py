@@ -95,16 +95,16 @@ class OutboxTables:
             origin, is_own, key_id, topic_key_ids = _unpack_source(header[_HEADER.size :])
             rows.append(
                 OutboxRow(
-                    origin,
-                    shared_epoch,
-                    first,
-                    first if last == first else last,  # saves an object
-                    is_own,
-                    len(raw),
-                    signed_at,
-                    key_id,
-                    topic_key_ids,
-                    (large_first, large_last) if large_first else None,
+                    origin=origin,
+                    epoch=shared_epoch,
+                    first=first,
+                    last=first if last == first else last,  # saves an object
+                    is_own=is_own,
+                    size=len(raw),
+                    signed_at=signed_at,
+                    key_id=key_id,
+                    topic_key_ids=topic_key_ids,
+                    large=(large_first, large_last) if large_first else None,
                 )
             )
         return OutboxContents(rows, self._read_values()), corrupt_ids
