@@ -18,6 +18,7 @@ import json
 import logging
 import os
 import stat
+import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
@@ -47,6 +48,12 @@ _FORMAT = b"plumtree-quic peers 1"
 # Unix time in milliseconds has 13 digits. A limit of 15 covers 30,000 years and fits on the wire.
 _MAX_EPOCH_DIGITS = 15
 MAX_EPOCH_BYTES = 4 << 10
+LOCK_FILE = "lock"
+ADOPTION_LOCK_FILE = "adoption.lock"
+# An adopter stops when asked, but may first have to verify a large store.
+ADOPTION_TIMEOUT_S = 120.0
+ADOPTION_POLL_INTERVAL_S = 0.01
+_LOCK_FLAGS = os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 
 
 class KnownPeer(NamedTuple):
@@ -64,16 +71,17 @@ class StateDir:
         trust_domain, cluster: this node's own. A peers file that names others is ignored.
 
     Attributes:
+        cluster: this node's cluster.
         lock: the path of the lock file used by `acquire`.
     """
 
     def __init__(self, path: Path, trust_domain: str, cluster: str) -> None:
         self.path = path
-        self.lock = path / "lock"
+        self.lock = path / LOCK_FILE
         self._epoch_path = path / "epoch"
         self._peers_path = path / "peers"
         self._trust_domain = trust_domain
-        self._cluster = cluster
+        self.cluster = cluster
         # The peers that this process last read from or wrote to the file.
         self._saved_peers: list[KnownPeer] = []
         self._is_peers_file_unread = False
@@ -86,6 +94,8 @@ class StateDir:
         If `configured_port` is 0, the process claims the first unlocked directory: the top level,
         then worker-2, worker-3 and so on. These names cannot collide with a port number.
 
+        If a sibling is adopting the directory's work (see siblings.py), this waits for it to stop.
+
         Raises:
             ConfigError: the directory is unusable.
         """
@@ -93,17 +103,17 @@ class StateDir:
         self._create()
         if configured_port:
             directory = self._subdirectory("" if port == configured_port else str(port))
-            return directory, directory.try_lock()
+            return directory, directory._lock_after_adoption()
         worker_number = 1
         while True:
             directory = self._subdirectory("" if worker_number == 1 else f"worker-{worker_number}")
-            lock_fd = directory.try_lock()
+            lock_fd = directory._lock_after_adoption()
             if lock_fd is not None:
                 return directory, lock_fd
             worker_number += 1
 
     def _subdirectory(self, name: str) -> "StateDir":
-        return StateDir(self.path / name, self._trust_domain, self._cluster)
+        return StateDir(self.path / name, self._trust_domain, self.cluster)
 
     def _create(self) -> None:
         try:
@@ -114,20 +124,36 @@ class StateDir:
     def try_lock(self) -> int | None:
         """Create and lock the directory. Return None if another process holds the lock."""
         self._create()
-        flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
         try:
-            lock_fd = os.open(self.lock, flags, 0o600)
+            return lock_file(self.lock)
         except OSError as error:
             raise self._unusable_error(error)
+
+    def _lock_after_adoption(self) -> int | None:
+        """Like `try_lock`, but if an adopter holds the lock, ask it to stop and wait for that."""
+        if (lock_fd := self.try_lock()) is not None:
+            return lock_fd
         try:
-            fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            os.close(lock_fd)
+            adoption_fd = os.open(self.path / ADOPTION_LOCK_FILE, _LOCK_FLAGS)
+        except FileNotFoundError:
             return None
         except OSError as error:
-            os.close(lock_fd)
             raise self._unusable_error(error)
-        return lock_fd
+        deadline = time.monotonic() + ADOPTION_TIMEOUT_S
+        try:
+            while not _try_flock(adoption_fd):
+                if time.monotonic() > deadline:
+                    raise ConfigError(
+                        f"another process has been adopting the work in {self.path} for "
+                        f"{ADOPTION_TIMEOUT_S:.0f} s; check whether it or the disk is stuck"
+                    )
+                os.ftruncate(adoption_fd, 1)  # the request to stop, which needs no disk space
+                time.sleep(ADOPTION_POLL_INTERVAL_S)
+            return self.try_lock()
+        except OSError as error:
+            raise self._unusable_error(error)
+        finally:
+            os.close(adoption_fd)
 
     def _unusable_error(self, error: OSError) -> ConfigError:
         return ConfigError(
@@ -219,7 +245,7 @@ class StateDir:
             addresses = _valid_addresses(peer.addresses)
             if addresses and len(entries) < MAX_PEERS:
                 entries.append((str(peer.node_id), addresses))
-        value = {"trust_domain": self._trust_domain, "cluster": self._cluster, "peers": entries}
+        value = {"trust_domain": self._trust_domain, "cluster": self.cluster, "peers": entries}
         body = json.dumps(value, indent=0).encode("ascii")
         checksum = hashlib.sha256(body).hexdigest().encode()
         write_atomically(self._peers_path, _FORMAT + b" " + checksum + b"\n" + body)
@@ -233,7 +259,7 @@ class StateDir:
         value = json.loads(body)
         if not isinstance(value, dict) or not isinstance(value.get("peers"), list):
             raise _InvalidPeersFile("it is corrupt: fields are missing")
-        if (value.get("trust_domain"), value.get("cluster")) != (self._trust_domain, self._cluster):
+        if (value.get("trust_domain"), value.get("cluster")) != (self._trust_domain, self.cluster):
             raise _InvalidPeersFile("cluster name or trust domain mismatch")
         peers = [self._parse_peer(entry) for entry in value["peers"][:MAX_PEERS]]
         return [peer for peer in peers if peer is not None]
@@ -256,6 +282,26 @@ class StateDir:
 
 class _InvalidPeersFile(Exception):
     """The peers file is unusable. The message gives the reason."""
+
+
+def lock_file(path: Path) -> int | None:
+    """Create and lock a file. Return its descriptor, or None if it is locked. Raises OSError."""
+    descriptor = os.open(path, _LOCK_FLAGS | os.O_CREAT, 0o600)
+    is_locked = False
+    try:
+        is_locked = _try_flock(descriptor)
+    finally:
+        if not is_locked:
+            os.close(descriptor)
+    return descriptor if is_locked else None
+
+
+def _try_flock(descriptor: int) -> bool:
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
 
 
 def read_epoch(directory: Path) -> int | None:
