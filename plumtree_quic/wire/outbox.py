@@ -42,6 +42,16 @@ def read_declared(
     return declaration, earlier, list(map(keepers.read_whole_set, sets[:3]))
 
 
+def pack_adopted(seqs: Mapping[Process, Intervals]) -> bytes:
+    """Encode the messages that another instance has adopted."""
+    return values.pack([keepers.pack_whole_set(seqs)])
+
+
+def read_adopted(data: bytes) -> dict[Process, Intervals]:
+    """Reverse `pack_adopted`."""
+    return keepers.read_whole_set(values.unpack_array(data, 1)[0])
+
+
 def pack_chain(chain: Sequence[bytes]) -> bytes:
     """Encode a certificate chain."""
     return values.pack(chain)

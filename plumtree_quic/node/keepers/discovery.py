@@ -20,6 +20,7 @@ from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.driver.streams import Streams
 from plumtree_quic.errors import ConfigError
+from plumtree_quic.node.keepers.adoption import Adoption
 from plumtree_quic.node.rpc.builtins import Builtin
 from plumtree_quic.node.rpc.handlers import Handlers
 from plumtree_quic.node.rpc.requests import Requests
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from plumtree_quic.node.keepers.acceptance import Acceptance
     from plumtree_quic.node.keepers.failed_jobs import FailedJobs
     from plumtree_quic.node.keepers.keeper import Keeper
+    from plumtree_quic.node.siblings import Siblings
     from plumtree_quic.proto.keepers.directory import Advertisers
     from plumtree_quic.store.outbox import OutboxContents
 
@@ -70,6 +72,7 @@ class Discovery:
     _contents: OutboxContents | None
     _set_admission: Callable[[Callable[[str, Sequence[bytes], bytes], None]], None]
     keeper: Keeper | None = None
+    adoption: Adoption | None = None
     has_published: bool = False
     # For each group whose replicas have all left or failed, the warning to log, or "" once it was.
     _deserted: dict[str, str] = attrs.field(factory=dict)
@@ -101,6 +104,12 @@ class Discovery:
             with contextlib.suppress(ConfigError):
                 unused = Builtin(lambda _: False, lambda *_: None)
                 self._handlers.add_builtins({OUTBOX_HANDLER: unused})
+
+    def watch(self, siblings: Siblings) -> None:
+        """Adopt the work of the instances that stop."""
+        storage = self._config.storage
+        self.adoption = Adoption(self._state, siblings, storage, self, self._start_keeper)
+        self.adoption.start()
 
     def failed_jobs(self, name: str) -> FailedJobs:
         """Return what the calls for failed jobs need. Raises ConfigError."""

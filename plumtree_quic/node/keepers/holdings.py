@@ -14,6 +14,7 @@ from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Bundle, Range
+from plumtree_quic.node.keepers.adopted import Adopted
 from plumtree_quic.node.keepers.archive import Archive
 from plumtree_quic.node.keepers.outbox import Demand, Outbox
 from plumtree_quic.node.keepers.outbox_keys import OutboxKeys
@@ -67,14 +68,18 @@ class Holdings:
         outbox = self.outbox = self.archive.outbox = Outbox(
             store=store,
             keys=OutboxKeys(store, driver.trust, driver.keyring),
+            adopted=Adopted(store),
             retention_s=retention_s,
             demand=self._demand,
             when_durable=driver.streams.when_durable,
             on_corrupt=self._on_corrupt,
         )
-        for origin, epoch in {(row.origin, row.epoch): None for row in contents.rows if row.is_own}:
+        outbox.adopted.restore(contents.values, self._directory)
+        outbox.adopted.delete_rows()
+        rows = outbox.adopted.remaining(contents.rows)
+        for origin, epoch in {(row.origin, row.epoch): None for row in rows if row.is_own}:
             self.own.add((member_key(origin), epoch), origin)
-        outbox.restore(contents.rows, contents.values)
+        outbox.restore(rows, contents.values)
         for group in self._directory.groups:
             for stream, seqs in group.ledger.pending.items():
                 outbox.note_absent(stream, seqs.ranges())
@@ -293,6 +298,7 @@ class Holdings:
             each
             for each in bundles
             if each.bundle.signed_at > cutoff_ms or held.covers(each.first, each.last)
+            if not (outbox and outbox.adopted.covers(stream, each.first))
         ]
         index = self._index(bundles)
         recent = [each for each in bundles if each.bundle.signed_at > cutoff_ms]

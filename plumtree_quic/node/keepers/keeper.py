@@ -190,6 +190,12 @@ class Keeper:
         for group in changed:
             self.wake(group)
 
+    def on_adopted(self) -> None:
+        """Note that the ledgers have the work of another instance."""
+        self._update()
+        for group in self.directory.groups:
+            self.wake(group)
+
     def _on_group_removed(self) -> None:
         if self.holdings.outbox is not None:
             self.holdings.outbox.touch_all()
@@ -335,6 +341,8 @@ class Keeper:
         declared_ticket = saved.save_declared(self.directory.declared)
         ticket = saved.save(self.directory.groups, is_last=is_last) or declared_ticket
         self._commit_outbox()
+        if self.holdings.outbox is not None:
+            self.holdings.outbox.adopted.trim(self._archive.retained)
         pause_s = (saved.written_bytes - written_before) / MAX_SAVED_BYTES_PER_S
         self._save_at = time.monotonic() + pause_s
         return ticket

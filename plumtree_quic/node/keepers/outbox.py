@@ -18,6 +18,7 @@ from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Bundle, Range
+from plumtree_quic.node.keepers.adopted import Adopted
 from plumtree_quic.node.keepers.outbox_keys import OutboxKeys
 from plumtree_quic.proto.groups.sets import SeqSets
 from plumtree_quic.store.contract import Page, StoredBundle
@@ -82,6 +83,7 @@ class Outbox:
 
     _store: OutboxStore
     keys: OutboxKeys
+    adopted: Adopted
     retention_s: float
     _demand: Callable[[Process, Range], Demand]
     _when_durable: Callable[[int], Awaitable[None]]
@@ -261,6 +263,15 @@ class Outbox:
         fits = self.job_count + count <= store.messages_max
         return fits and self.declared_bytes + size <= store.bytes_max
 
+    def has_undeclared_room(self, count: int, size: int) -> bool:
+        """Whether this many further undeclared messages and bytes fit without an eviction."""
+        return self._undeclared_share(count, size) <= 1
+
+    def is_charged(self, stream: Process, row: OutboxRow, jobs: int) -> bool:
+        """Whether a row with this many jobs is held, and counts toward the right limit."""
+        state = self._streams.get(stream)
+        return state is not None and row.first in (state.jobs if jobs else state.rows)
+
     @property
     def declared_share(self) -> float:
         """How much of the budget the declared rows use. New ones are rejected at 1."""
@@ -271,11 +282,14 @@ class Outbox:
     @property
     def undeclared_share(self) -> float:
         """How much of their space the undeclared rows use. The oldest are evicted above 1."""
+        return self._undeclared_share(0, 0)
+
+    def _undeclared_share(self, count: int, size: int) -> float:
         store = self._store
         max_count = store.messages_max - self.job_count
         max_bytes = min(UNDECLARED_SHARE * store.bytes_max, store.bytes_max - self.declared_bytes)
-        by_count = self._undeclared_count / max(1e-9, max_count)
-        return max(by_count, self.undeclared_bytes / max(1e-9, max_bytes))
+        by_count = (self._undeclared_count + count) / max(1e-9, max_count)
+        return max(by_count, (self.undeclared_bytes + size) / max(1e-9, max_bytes))
 
     def used(self, stream: Process, seq: int) -> float:
         """Return the share of its time or space that a message has used. It is 1 without a row."""

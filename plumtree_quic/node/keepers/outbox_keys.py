@@ -6,7 +6,7 @@ The store's own copies are deleted along with its messages, also by older releas
 import logging
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 import attrs
 
@@ -48,11 +48,7 @@ class OutboxKeys:
                 self._load(name, data)
             except (WireError, ValueError):
                 self._store.forget_outbox_value(name)
-                logger.error(
-                    "the outbox's %s is corrupt, so the jobs that need it may fail; check the disk",
-                    name,
-                    extra={"event": "store.corrupt"},
-                )
+                _log_corrupt(name)
 
     def _load(self, name: str, data: bytes) -> None:
         if name.startswith(_CHAIN):
@@ -65,6 +61,23 @@ class OutboxKeys:
             for topic in topics:
                 self._keyring.add_topic(key, topic)
             self._keys[key.ref] = key, len(topics)
+
+    def adopt(
+        self, stream: Process, rows: Sequence[OutboxRow], values: Mapping[str, bytes]
+    ) -> None:
+        """Store what some rows need, from the values of another store. Call `add` next."""
+        signers = {row.key_id for row in rows if not self._chains.get(row.key_id)}
+        refs = {ref for row in rows for ref in _refs_of(stream, row)}
+        names = [_CHAIN + key_id.hex() for key_id in signers] + [
+            _KEY + ref[1].hex() for ref in refs
+        ]
+        for name in sorted(filter(values.__contains__, names)):
+            try:
+                self._load(name, values[name])
+            except WireError:
+                _log_corrupt(name)
+            else:
+                self._store.put_outbox_value(name, values[name])
 
     def add(self, stream: Process, row: OutboxRow) -> None:
         """Note a new row, and store what it needs. Call this before the row is stored."""
@@ -133,6 +146,19 @@ class OutboxKeys:
     def has_keys(self, stream: Process, row: OutboxRow) -> bool:
         """Whether the keys of a row's private topics are stored."""
         return all(ref in self._keys for ref in _refs_of(stream, row))
+
+
+def is_key_or_chain(name: str) -> bool:
+    """Whether a value of an outbox is needed only by its rows."""
+    return name.startswith((_CHAIN, _KEY))
+
+
+def _log_corrupt(name: str) -> None:
+    logger.error(
+        "the outbox's %s is corrupt, so the jobs that need it may fail; check the disk",
+        name,
+        extra={"event": "store.corrupt"},
+    )
 
 
 def _refs_of(stream: Process, row: OutboxRow) -> Iterator[KeyRef]:

@@ -88,6 +88,20 @@ class DeclaredGroup:
                 ranges = ledger.done.missing(stream, ranges)
         self.pending.add(stream, self.failed.missing(stream, ranges))
 
+    def adopt(
+        self,
+        stream: Process,
+        seen: Sequence[Range],
+        pending: Sequence[Range],
+        failed: Sequence[Range],
+    ) -> None:
+        """Note messages of another instance. `pending` and `failed` are among `seen`."""
+        self.seen.add(stream, seen)
+        self.pending.add(stream, pending)
+        self.failed.add(stream, failed)
+        self.has_unsaved_failures |= bool(failed)
+        self._note_change(stream, seen)
+
     def finish_loading(self) -> None:
         """Note that all retained messages were added."""
         self.is_changed |= self.earlier_topics is not None

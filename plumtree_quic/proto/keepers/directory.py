@@ -73,6 +73,16 @@ class Directory:
         """Add a ledger from the store. `sets` has all of its done and dropped messages."""
         self.groups.append(KeptGroup(Ledger.restore(saved, self.lost, sets), self._local_key, now))
 
+    def add_copy(self, original: Ledger, now: float) -> KeptGroup:
+        """Add a ledger with the finished messages of another keeper's."""
+        ledger = Ledger(original.handler, original.identity, original.shape, self.lost)
+        for stream, seqs in original.done.items():
+            ranges = seqs.ranges()
+            ledger.finish(stream, ranges, original.dropped.inside(stream, ranges))
+        self.groups.append(KeptGroup(ledger, self._local_key, now))
+        self.link()
+        return self.groups[-1]
+
     def declare(self, declaration: Declaration) -> None:
         """Add a declared group, or change its topics and replicas."""
         known = self.declared.get(declaration.name)

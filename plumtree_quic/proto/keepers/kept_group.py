@@ -376,9 +376,9 @@ class KeptGroup:
 
     # --- what to offer ----------------------------------------------------------------------------
 
-    def add(self, index: TopicIndex) -> None:
+    def add(self, index: TopicIndex, *, is_adopted: bool = False) -> None:
         """Note retained messages. A large one can lie within a span that was offered before it."""
-        self.ledger.add(index)
+        self.ledger.add(index, is_adopted=is_adopted)
         for (stream, topic), seqs in index.items():
             if topic is not None and self.ledger.topics.find(topic):
                 for session in self.replicas.values():

@@ -95,8 +95,8 @@ class Ledger:
 
     # --- messages ---------------------------------------------------------------------------------
 
-    def add(self, index: TopicIndex) -> None:
-        """Note retained messages."""
+    def add(self, index: TopicIndex, *, is_adopted: bool = False) -> None:
+        """Note retained messages. Adopted ones can be finished already."""
         for (stream, topic), seqs in index.items():
             ranges = seqs.ranges()
             if topic is None or not self.topics.find(topic):
@@ -104,7 +104,7 @@ class Ledger:
                 self.touched.add(stream, ranges)
                 continue
             # `on_progress` keeps the others in step, so only a new ledger needs to copy from them.
-            if not self.is_loaded:
+            if is_adopted or not self.is_loaded:
                 self._copy_finished(stream, topic, ranges)
             if self.declared is not None:
                 owed = self.declared.owed(stream, ranges)
@@ -172,6 +172,12 @@ class Ledger:
         lost_count = size_of(self._undeclared(stream, ranges))
         self.lost[reason] += lost_count
         return lost_count
+
+    def disown(self, stream: Process, ranges: Sequence[Range]) -> None:
+        """Remove messages that another instance has adopted. Call this before loading."""
+        self._remove_pending(stream, ranges)
+        if self._saved is not None:
+            self._saved = attrs.evolve(self._saved, unlisted_count=0)  # it may include them
 
     def handled_rows(self) -> SeqRanges:
         """Return as much of `done` as fits in an offer, without the dropped messages.

@@ -1,0 +1,88 @@
+"""Records, in a store, which of its messages another instance has adopted.
+
+Such a message is neither pending nor done here. Without this record, the store's instance would
+return to report it as lost, or to keep it again because it is still retained.
+"""
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+
+import attrs
+
+from plumtree_quic.errors import WireError
+from plumtree_quic.ids import member_key
+from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.groups import Process
+from plumtree_quic.messages.signed import Range
+from plumtree_quic.proto.groups.sets import SeqSets
+from plumtree_quic.proto.keepers.directory import Directory
+from plumtree_quic.store.outbox import OutboxRow, OutboxStore
+from plumtree_quic.wire.outbox import pack_adopted, read_adopted
+
+logger = logging.getLogger("plumtree_quic")
+
+_NAME = "adopted"
+
+
+@attrs.define(eq=False, repr=False)
+class Adopted:
+    """The adopter writes `seqs` before it deletes the rows, and leaves the ledgers as they are."""
+
+    _store: OutboxStore
+    seqs: SeqSets[Process] = attrs.field(factory=SeqSets)
+    is_changed: bool = False
+
+    def restore(self, values: Mapping[str, bytes], directory: Directory) -> None:
+        """Load the record, and remove its messages from the ledgers and declared groups."""
+        try:
+            self.seqs.update(read_adopted(values[_NAME]) if _NAME in values else {})
+        except WireError:
+            self.is_changed = True
+            logger.error(
+                "the outbox's record of adopted messages is corrupt, so they may be repeated or "
+                "reported as lost; check the disk",
+                extra={"event": "store.corrupt"},
+            )
+        for stream, seqs in self.seqs.items():
+            ranges = seqs.ranges()
+            for group in directory.groups:
+                group.ledger.disown(stream, ranges)
+            for declared in directory.declared.values():
+                declared.forget(stream, ranges)
+
+    def covers(self, stream: Process, seq: int) -> bool:
+        """Whether a message was adopted."""
+        return stream in self.seqs and self.seqs[stream].covers(seq, seq)
+
+    def remaining(self, rows: Sequence[OutboxRow]) -> Sequence[OutboxRow]:
+        """Return the rows that were not adopted. Others remain only if the adopter crashed."""
+        if not self.seqs:
+            return rows
+        keys = {origin: member_key(origin) for origin in {row.origin for row in rows}}
+        return [row for row in rows if not self.covers((keys[row.origin], row.epoch), row.first)]
+
+    def delete_rows(self) -> int:
+        """Delete the rows of the adopted messages. Return the last ticket, or 0."""
+        forget = self._store.forget_outbox_rows
+        return max((forget(stream, seqs.ranges()) for stream, seqs in self.seqs.items()), default=0)
+
+    def take_back(self, stream: Process, span: Range) -> None:
+        """Note that this store adopts these messages in turn."""
+        if self.seqs.inside(stream, [span]):
+            self.seqs.remove(stream, [span])
+            self.is_changed = True
+
+    def trim(self, retained: Callable[[Process], Intervals]) -> None:
+        """Forget the streams that have expired, and save any change. Save the ledgers first."""
+        for stream in [each for each in self.seqs if not retained(each)]:
+            del self.seqs[stream]
+            self.is_changed = True
+        if self.is_changed:
+            self.save()
+
+    def save(self) -> int:
+        """Store the record, and return the ticket."""
+        self.is_changed = False
+        if not self.seqs:
+            return self._store.forget_outbox_value(_NAME)
+        return self._store.put_outbox_value(_NAME, pack_adopted(self.seqs))
