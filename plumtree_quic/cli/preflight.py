@@ -42,6 +42,8 @@ from plumtree_quic.config.addresses import (
     numeric_address,
     parse_address,
 )
+from plumtree_quic.config.keep_for import parse_keep_for
+from plumtree_quic.config.pattern_lint import lint_subscription
 from plumtree_quic.config.textfiles import read_text
 from plumtree_quic.driver.private.storage import private_topics_error
 from plumtree_quic.errors import (
@@ -244,16 +246,32 @@ def _check_revocation(
 
 def _check_node_settings(settings: Settings) -> Iterator[Finding]:
     """Validate the combined settings, including policy and addresses, by constructing a node."""
-    # Omit the settings that would make the node create files.
-    node_settings = attrs.evolve(settings.node, security_log=None, state_dir=None)
+    # Omit the settings that would make the node create files. A state directory is created only
+    # on startup, and `keep_for` needs one.
+    state_dir = settings.node.state_dir if settings.node.keep_for else None
+    node_settings = attrs.evolve(settings.node, security_log=None, state_dir=state_dir)
     try:
         Node.from_settings(attrs.evolve(settings, node=node_settings))
     except PlumtreeError as error:
         yield _failure_from_error("settings", error)
     else:
         yield _passed("settings", "the configuration is valid")
+        yield from _check_keep_for(settings)
     if settings.node.security_log is not None:
         yield _check_security_log(settings.node.security_log)
+
+
+def _check_keep_for(settings: Settings) -> Iterator[Finding]:
+    """Spell out each declaration, because a mistyped topic would silently keep nothing."""
+    storage = settings.config.storage
+    for each in parse_keep_for(settings.node.keep_for):
+        yield from (_warning_from_text("keep_for", text) for text in lint_subscription(each.topics))
+        message = (
+            f"messages on {', '.join(each.topics)} are kept until group {each.group} of "
+            f"{', '.join(each.replicas)} handles them; the outbox holds {storage.max_messages:,} "
+            f"messages or {storage.max_bytes / 1e6:,.0f} MB"
+        )
+        yield _passed("keep_for", escape(message))
 
 
 def _check_policy(file: str, config: PlumtreeConfig, credentials: Credentials) -> Iterator[Finding]:
@@ -364,6 +382,8 @@ def _check_state_dir(settings: Settings, *, is_running: bool) -> Iterator[Findin
     free_bytes = shutil.disk_usage(existing_dir).free
     storage = settings.config.storage
     needed_bytes = MIN_STATE_DIR_BYTES + (storage.max_bytes if storage.enabled else 0)
+    if storage.enabled and settings.node.keep_for:
+        needed_bytes += storage.max_bytes  # the outbox has a budget of its own
     message = f"{directory} is writable; {free_bytes / 1e6:,.0f} MB free"
     if free_bytes >= needed_bytes:
         yield _passed("state_dir", message)

@@ -6,6 +6,7 @@ from typing import Any
 import attrs
 
 from plumtree_quic.config.fields import one_of
+from plumtree_quic.config.keep_for import parse_keep_for
 from plumtree_quic.config.raw import ENV_PREFIX
 from plumtree_quic.config.socket_groups import parse_groups
 from plumtree_quic.errors import ConfigError, redact
@@ -120,6 +121,14 @@ class NodeSettings:
         "Give a Unix group access to the node. The rights are publish, subscribe, request and "
         "operate. Default: all except operate. May be repeated.",
         validator=_validate_groups,
+    )
+    keep_for: tuple[str, ...] = _setting(
+        (),
+        "GROUP:REPLICAS:TOPICS",
+        "Keep this node's messages for a durable group until they are handled, such as "
+        "billing:/node/billing:charges. Separate several replicas or topics with commas. Needs "
+        "--state-dir and --set storage.enabled=true. May be repeated.",
+        validator=lambda _settings, _field, entries: parse_keep_for(entries),
     )
     log_format: str = _setting(
         "text",

@@ -10,6 +10,7 @@ import attrs
 from plumtree_quic.concurrency.paths import absolute_path, current_directory
 from plumtree_quic.config.arguments import check_path
 from plumtree_quic.config.fields import invalid_setting
+from plumtree_quic.config.keep_for import EXAMPLE, split_keep_for
 from plumtree_quic.config.node import NodeSettings
 from plumtree_quic.config.normalize import host_names, placeholder_problem, split_list
 from plumtree_quic.config.protocol import PROTOCOL_PATHS, PlumtreeConfig
@@ -144,6 +145,8 @@ def _build_node_settings(raw_settings: RawSettings) -> NodeSettings:
             values["seeds"] = _parse_list(entry, split_list, '["10.0.0.5:7946"]')
         elif field.name == "socket_group":
             values["socket_group"] = _parse_list(entry, split_groups, '["web", "ops=operate"]')
+        elif field.name == "keep_for":
+            values["keep_for"] = _parse_list(entry, split_keep_for, f'["{EXAMPLE}"]')
         elif field.name == "http_names":
             values["http_names"] = ",".join(_parse_list(entry, host_names, '["node-5.example"]'))
         elif type(entry.value) is not str:

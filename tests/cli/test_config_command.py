@@ -345,6 +345,21 @@ def test_overlong_state_dir_fails_and_missing_one_warns(capsys):
         assert run_check(capsys, "--state-dir", directory)["state_dir"][0][0] == verdict
 
 
+def test_keep_for_is_spelled_out_and_needs_a_store_on_disk(capsys):
+    declared = ("--keep-for", "billing:/node/billing:charges,refunds")
+    enabled = ("--set", "storage.enabled=true")
+    [(verdict, text)] = run_check(capsys, *declared, *enabled)["keep_for"]
+    assert verdict == "pass"
+    assert "charges, refunds are kept until group billing of /node/billing handles them" in text
+    assert not Path("state").exists()
+    for flags in (declared, (*declared, *enabled, "--state-dir", "")):
+        [(verdict, text)] = run_check(capsys, *flags)["settings"]
+        assert (verdict, text.startswith("--keep-for: ")) == ("failure", True)
+        assert "storage.enabled" in text
+    findings = run_check(capsys, "--keep-for", "billing:/node/billing:charges.>", *enabled)
+    assert [verdict for verdict, _ in findings["keep_for"]] == ["warning", "pass"]
+
+
 @pytest.mark.linux
 def test_unusable_socket_group_fails(capsys):
     group = str(os.getegid())

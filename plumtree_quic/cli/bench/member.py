@@ -37,6 +37,7 @@ _UNSUPPORTED_SETTINGS = (
     "http_probes",
     "http_names",
     "socket_group",
+    "keep_for",
 )
 
 

@@ -126,6 +126,16 @@ async def test_command_joins_the_configured_seeds(tmp_path):
                 await asyncio.to_thread(other.wait)
 
 
+@shows_effect_of("node.keep_for")
+async def test_keep_for_declares_groups(tmp_path):
+    entries = ["billing:/node/billing:charges,refunds", "mail:/node/mail:emails.*"]
+    environ = {"PLUMTREE_STORAGE__ENABLED": "true"}
+    async with make_node(tmp_path, environ, state_dir="state", keep_for=entries) as node:
+        for topic in ("charges", "refunds", "emails.new", "news"):
+            await node.broadcast(b"x", topic)
+        await until(lambda: [each.pending for each in inside.kept_group_stats(node)] == [2, 1])
+
+
 @shows_effect_of("node.socket_group")
 @pytest.mark.slow
 async def test_command_gives_socket_group_access_to_the_control_socket(tmp_path):

@@ -1,0 +1,67 @@
+"""The `keep_for` setting: the durable groups whose work the node keeps until it is done."""
+
+import re
+from collections.abc import Iterable
+
+import attrs
+
+from plumtree_quic.config.normalize import clean
+from plumtree_quic.errors import ConfigError, quote
+
+EXAMPLE = "billing:/node/billing:charges"
+
+
+@attrs.frozen
+class KeepFor:
+    """The arguments of one call of `Node.keep_for`, which validates them further."""
+
+    group: str
+    replicas: tuple[str, ...]
+    topics: tuple[str, ...]
+
+
+def parse_keep_for(entries: Iterable[str]) -> list[KeepFor]:
+    """Parse ``GROUP:REPLICAS:TOPICS`` entries, whose last two parts are comma-separated lists.
+
+    Raises:
+        ConfigError: An entry is malformed, or two entries name the same group.
+    """
+    by_group: dict[str, KeepFor] = {}
+    for entry in entries:
+        parsed = _parse_entry(entry)
+        if by_group.setdefault(parsed.group, parsed) != parsed:
+            raise ConfigError(
+                f"keep_for declares group {quote(parsed.group)} twice; use one entry, with commas "
+                "between its replicas or topics"
+            )
+    return list(by_group.values())
+
+
+def _parse_entry(entry: str) -> KeepFor:
+    group, _, rest = entry.partition(":")
+    replica_list, _, topic_list = rest.partition(":")  # a topic may contain colons
+    replicas = tuple(replica_list.split(","))
+    topics = tuple(topic_list.split(","))
+    # Each of these would otherwise declare a topic that nobody publishes to, and so keep nothing.
+    if "spiffe://" in entry:
+        advice = "write replicas as paths, without spiffe:// and the trust domain"
+    elif replica_list and not all(pattern.startswith("/") for pattern in replicas):
+        advice = "the replicas come second, and start with a slash"
+    elif not group or "" in replicas or "" in topics or ":/" in topic_list:
+        advice = "separate groups with spaces, and several replicas or topics with commas"
+    elif "***" in entry:  # the settings redact what looks like a password
+        advice = "declare a topic that looks like a password in code, with Node.keep_for"
+    else:
+        return KeepFor(group, replicas, topics)
+    raise ConfigError(
+        f"keep_for {quote(entry)} must be GROUP:REPLICAS:TOPICS, like {EXAMPLE}; {advice}"
+    )
+
+
+def split_keep_for(text: str) -> tuple[str, ...]:
+    """Split `text` into entries. It is a JSON list, or is separated by whitespace or semicolons."""
+    text = clean(text)
+    if text.startswith("[") and text.endswith("]"):
+        text = re.sub(r"""(?<=["'])\s*,""", " ", text[1:-1])
+    entries = re.split(r"[\s;]+", re.sub(r"\s*,\s*", ",", text))
+    return tuple(clean(entry) for entry in entries if entry)

@@ -1,0 +1,57 @@
+"""The syntax of the `keep_for` setting."""
+
+import pytest
+
+from plumtree_quic import ConfigError
+from plumtree_quic.cli.main import run
+from plumtree_quic.config import Settings
+from plumtree_quic.config.keep_for import KeepFor, parse_keep_for
+
+BILLING = KeepFor("billing", ("/node/billing",), ("charges", "eu:refunds"))
+MAIL = KeepFor("mail", ("/node/mail-*", "/ops/**"), ("emails.**",))
+ENTRIES = ("billing:/node/billing:charges,eu:refunds", "mail:/node/mail-*,/ops/**:emails.**")
+
+
+def read(value):
+    return parse_keep_for(Settings.read({"PLUMTREE_KEEP_FOR": value}).node.keep_for)
+
+
+@pytest.mark.parametrize(
+    "template",
+    ["{} {}", "{};{};", "'{} {}'\r", '["{}", "{}"]', "['{}','{}']", "{0} {1} {0}", "{}\n{}"],
+)
+def test_entries_are_split(template):
+    assert read(template.format(*ENTRIES)) == [BILLING, MAIL]
+
+
+def test_spaces_may_follow_commas():
+    assert read("billing:/node/billing:charges, eu:refunds") == [BILLING]
+
+
+@pytest.mark.parametrize(
+    ("value", "advice"),
+    [
+        ("billing", "must be GROUP:REPLICAS:TOPICS"),
+        ("billing:/node/billing", "must be GROUP:REPLICAS:TOPICS"),
+        ("billing:/node/billing:", "must be GROUP:REPLICAS:TOPICS"),
+        (":/node/billing:charges", "must be GROUP:REPLICAS:TOPICS"),
+        ("billing:/node/billing:charges refunds", "topics with commas"),
+        ("billing:/node/billing:charges,mail:/node/mail:emails", "separate groups with spaces"),
+        ("billing:charges:/node/billing", "replicas come second"),
+        ("billing:spiffe://shop/node/billing:charges", "without spiffe://"),
+        ("billing:/node/billing:token=hunter2", "in code"),
+        ("billing:/node/billing:$(TOPIC)", "was not expanded"),
+        ("billing:/node/a:charges billing:/node/b:charges", "twice"),
+    ],
+)
+def test_malformed_value_names_its_source_and_the_fix(value, advice):
+    with pytest.raises(ConfigError, match="PLUMTREE_KEEP_FOR") as raised:
+        read(value)
+    assert advice in str(raised.value)
+    assert "hunter2" not in str(raised.value)
+
+
+def test_config_show_prints_a_file_with_the_same_declarations(tmp_path, capsys):
+    assert run(["config", "show", "--keep-for", ENTRIES[0], "--keep-for", ENTRIES[1]]) == 0
+    (path := tmp_path / "node.toml").write_text(capsys.readouterr().out)
+    assert Settings.read({"PLUMTREE_CONFIG": str(path)}).node.keep_for == ENTRIES
