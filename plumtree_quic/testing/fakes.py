@@ -9,13 +9,14 @@ from pathlib import Path
 from plumtree_quic.concurrency.loop_thread import running_loop
 from plumtree_quic.concurrency.user_code import current_call
 from plumtree_quic.config import PlumtreeConfig
-from plumtree_quic.config.arguments import check_count, invalid_argument
+from plumtree_quic.config.arguments import check_count, check_flag, invalid_argument
 from plumtree_quic.driver.driver import make_driver
 from plumtree_quic.errors import LocalProtocolError, TimedOut
 from plumtree_quic.node.node import Node, lifecycle_of
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.pki.credentials import QuicConfig
 from plumtree_quic.sim.faults import NetworkConditions
+from plumtree_quic.store.memory import MemoryStore
 from plumtree_quic.testing.convergence import (
     message_differences,
     metadata_differences,
@@ -33,19 +34,21 @@ POLL_INTERVAL_S = 0.001
 IDEAL_NETWORK = NetworkConditions(latency_s=(0.0, 0.0), jitter_s=0.0)
 
 
-def fake_nodes(count: int = 2, *, policy: PolicyRef = None) -> list[Node]:
+def fake_nodes(count: int = 2, *, policy: PolicyRef = None, store: bool = False) -> list[Node]:
     """Return `count` started, connected nodes for unit tests.
 
     The nodes are named "a", "b", "c" and so on. They use no sockets, and you do not have to provide
     certificates or call `shutdown`. `broadcast` returns only after the subscribers
     (`Node.subscriber`) on all nodes have processed the message, or raises TimedOut after 10 s. A
     broadcast from inside a subscriber or handler does not wait. `policy` is as for `cluster`.
+    With `store`, each node has a `MemoryStore`, which `Node.keep_for` requires.
 
     Raises:
         LocalProtocolError: no event loop is running in this thread.
     """
     if check_count("count", count, 0, "nodes") > MAX_NODES:
         raise invalid_argument("count", count, f"at most {MAX_NODES} nodes")
+    check_flag("store", store)
     if running_loop() is None:
         raise LocalProtocolError(
             "fake_nodes() needs a running event loop: call it in an `async def`, like "
@@ -56,13 +59,15 @@ def fake_nodes(count: int = 2, *, policy: PolicyRef = None) -> list[Node]:
     token = make_driver.set(world.make_driver)
     try:
         for name in initial_names(count, policy):
-            _start(name, world, nodes, policy)
+            _start(name, world, nodes, policy, MemoryStore() if store else None)
     finally:
         make_driver.reset(token)
     return nodes
 
 
-def _start(name: str, world: World, nodes: list[Node], policy: PolicyRef) -> None:
+def _start(
+    name: str, world: World, nodes: list[Node], policy: PolicyRef, store: MemoryStore | None
+) -> None:
     """Start a node, connect it to `nodes`, and append it to that list."""
     identity, _, instance = name.partition("#")
     node = Node(
@@ -70,10 +75,11 @@ def _start(name: str, world: World, nodes: list[Node], policy: PolicyRef) -> Non
         PlumtreeConfig.lan(),
         listen="127.0.0.1:0",
         policy=policy,
+        store=store,
         instance=instance or None,
     )
     try:
-        # For a simulated node without a store, `start` never suspends.
+        # For a simulated node without files, `start` never suspends.
         node.start().send(None)
     except StopIteration:
         pass

@@ -6,6 +6,7 @@ import pytest
 
 from plumtree_quic import (
     ConfigError,
+    GiveUp,
     LocalProtocolError,
     MessageTooLarge,
     Node,
@@ -125,3 +126,20 @@ def test_fake_nodes_work_in_virtual_time_and_need_a_loop():
     assert run_in_virtual_time(scenario()) == 1
     with pytest.raises(LocalProtocolError, match="needs a running event loop"):
         fake_nodes()
+
+
+async def test_fakes_with_a_store_can_declare_a_group():
+    web, billing = fake_nodes(2, store=True)
+    web.keep_for("billing", topics="charges", replicas="/node/b")
+    attempts = []
+
+    @billing.subscriber("charges", group="billing", durable=True)
+    async def bill(message):
+        attempts.append(message.payload)
+        if "replay.id" not in message.headers:
+            raise GiveUp("card declined")
+
+    receipt = await web.broadcast(b"tea", "charges")
+    assert [job.id for job in await web.failed("billing")] == [receipt.id]
+    assert await web.retry_failed("billing") == 1
+    assert attempts == [b"tea", b"tea"]
