@@ -61,7 +61,7 @@ MODULE_OF = dict.fromkeys(plumtree_quic.__all__, "plumtree_quic") | {
 # The members to document for classes whose other members are internal.
 MEMBERS = {
     "Client": "close broadcast broadcast_many subscribe subscriber request request_any "
-    "request_any_reply request_all shared_map members health",
+    "request_any_reply request_all shared_map failed retry_failed discard_failed members health",
     "Fault": "heal",
     "BlockingNet": "partition lose delay crash node env converged",
     "Net": "partition lose delay crash node env converged",

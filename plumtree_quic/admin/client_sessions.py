@@ -18,6 +18,7 @@ from collections import OrderedDict, defaultdict, deque
 from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import accumulate
+from pathlib import Path
 from typing import Any, TypeVar
 
 import attrs
@@ -27,21 +28,25 @@ from plumtree_quic.admin import client_maps
 from plumtree_quic.admin.client_feed import Forwarder, parse_window
 from plumtree_quic.admin.client_quota import MemoryBudget, ReplyBacklog, upload_timeout
 from plumtree_quic.admin.client_reports import ClientReports
+from plumtree_quic.admin.failed_jobs import FailedJobCalls
 from plumtree_quic.admin.permissions import AccessControl, Permissions, TooManyConnections
 from plumtree_quic.admin.unix_server import start_unix_server
 from plumtree_quic.api.dead_letters import SOURCE_TOPIC_HEADER
 from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.client.arguments import parse_timeout
 from plumtree_quic.client.protocol.frames import (
+    JOB_CHANGE_OPS,
     LARGE_FRAME_BYTES,
     MAX_BATCH_BYTES,
     MAX_UPDATE_BYTES,
     READ_BYTES,
     RECV_BYTES,
+    UPDATE_OPS,
     VERSION,
     ClientFrame,
     FrameReader,
     FrameWriter,
+    error_fields,
     pack,
     pack_error,
 )
@@ -100,8 +105,11 @@ class ClientListener:
     calls after they reconnect.
     """
 
-    def __init__(self, node: Node, access: AccessControl, leaving: asyncio.Event) -> None:
+    def __init__(
+        self, node: Node, access: AccessControl, leaving: asyncio.Event, state_dir: Path
+    ) -> None:
         self._node = node
+        self._failed_jobs = FailedJobCalls(node, state_dir)
         self._access = access
         self._is_draining = False
         self._is_leaving = lambda: leaving.is_set() or self._is_draining
@@ -149,6 +157,7 @@ class ClientListener:
         for task in tuple(self._session_tasks):
             task.cancel()
         await asyncio.gather(*self._session_tasks, return_exceptions=True)
+        self._failed_jobs.close()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
@@ -170,7 +179,13 @@ class ClientListener:
                     raise TooManyConnections(f"{MAX_CLIENTS} clients of its own user and root")
                 budget = self.memory_budget(permissions)
                 client = _ClientSession(
-                    self._node, reader, writer, self._is_leaving, permissions, budget
+                    self._node,
+                    reader,
+                    writer,
+                    self._is_leaving,
+                    permissions,
+                    budget,
+                    self._failed_jobs,
                 )
                 self._clients.add(client)
                 try:
@@ -208,6 +223,7 @@ class _ClientSession:
         is_leaving: Callable[[], bool],
         permissions: Permissions,
         budget: MemoryBudget,
+        failed_jobs: FailedJobCalls,
     ) -> None:
         self._node = node
         self._memory_budget = budget
@@ -250,6 +266,8 @@ class _ClientSession:
             "request_all": self._request_all,
             "members": self._members,
             "health": self._health,
+            "failed": partial(failed_jobs.list_jobs, is_owner=permissions.uid is None),
+            **dict.fromkeys(JOB_CHANGE_OPS, failed_jobs.change),
             "map_get": partial(client_maps.get, node),
             "map_changes": partial(client_maps.changes, node),
             "map_write": partial(client_maps.write, node),
@@ -275,6 +293,7 @@ class _ClientSession:
                 "payload_bytes_max": max_size,
                 "update_bytes_max": MAX_UPDATE_BYTES,
                 "reports": True,
+                "failed_jobs": True,
             }
             server_hello |= {"calls_max": MAX_CALLS, "call_bytes_max": MAX_CALL_BYTES}
             await self._writer.send(pack(server_hello))
@@ -349,7 +368,7 @@ class _ClientSession:
         op = fields.get("op")
         if type(number) is not int:
             raise ValueError("a call needs an integer 'number' field")
-        if len(payload) > self._max_payload_bytes and op != "map_update":
+        if len(payload) > self._max_payload_bytes and op not in UPDATE_OPS:
             raise ValueError("the frame's body is too long")
         if op == "cancel":
             task = self._calls.get(number) or self._forward_tasks.get(number)
@@ -414,7 +433,7 @@ class _ClientSession:
                 elif isinstance(error, NodeClosed) and self._is_leaving():
                     # The outcome is unknown, as it would be after a dropped connection.
                     error = ReplyLost("the node stopped during this call and may have executed it")
-                await self._writer.send(pack({"number": number, "error": pack_error(error)}))
+                await self._writer.send(pack({"number": number, **error_fields(error)}))
                 return
             self._release_reservation(number)
             await self._send_reply({"number": number, "answer": result}, result_payload)

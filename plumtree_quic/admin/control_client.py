@@ -11,10 +11,10 @@ from typing import IO, Any
 
 from plumtree_quic import system
 from plumtree_quic.admin.peercred import get_peer_pid
-from plumtree_quic.client.protocol.frames import check_socket_path
+from plumtree_quic.client.protocol.frames import check_socket_path, unpack_error
 from plumtree_quic.client.transport.access_errors import explain_permission_error
 from plumtree_quic.concurrency.paths import absolute_path
-from plumtree_quic.errors import UNKNOWN_OP, ConfigError, LinkError, NotAllowed, PlumtreeError
+from plumtree_quic.errors import UNKNOWN_OP, ConfigError, LinkError
 
 SOCKET_NAME = "admin.sock"
 CONDITIONS = ("healthy", "ready", "converged", "peers=N")
@@ -38,6 +38,10 @@ class NodeUnresponsive(LinkError):
     def __init__(self, text: str, *, is_suspended: bool = False) -> None:
         super().__init__(text)
         self.is_suspended = is_suspended
+
+
+class NodeNotRunning(LinkError):
+    """No process is listening on the socket."""
 
 
 def socket_path(state_dir: str | Path) -> Path:
@@ -132,12 +136,14 @@ def stream(
             yield _check_response(value) if "ok" in value else value
 
 
-def stream_results(path: Path, request: dict[str, Any]) -> Iterator[dict[str, Any]]:
+def stream_results(
+    path: Path, request: dict[str, Any], *, timeout_s: float | None = None
+) -> Iterator[dict[str, Any]]:
     """Send a request, and yield the objects that precede its response. See `send_request`."""
     with _connect(path) as connection, connection.makefile("rb") as lines:
-        connection.settimeout(None)
+        connection.settimeout(timeout_s)
         _send(connection, request)
-        for line in lines:
+        while (line := _read_line(lines, path)).endswith(b"\n"):
             value = json.loads(line)
             if "ok" in value:
                 _check_response(value)
@@ -217,11 +223,12 @@ def _connect_error(error: OSError, path: Path) -> LinkError:
     node_dirs = sorted(str(other.parent) for other in path.parent.glob(f"*/{SOCKET_NAME}"))
     hint = f"; there are nodes in {', '.join(node_dirs[:5])}" if node_dirs else ""
     if isinstance(error, ConnectionRefusedError):
-        return LinkError(
+        return NodeNotRunning(
             f"no node is listening at {path}: it crashed or was killed; check the end of its log "
             f"and restart it{hint}"
         )
-    return LinkError(
+    error_type = NodeNotRunning if isinstance(error, FileNotFoundError) else LinkError
+    return error_type(
         f"no node is listening at {path} ({error.strerror}): start one with `plumtree-quic node "
         f"--state-dir {path.parent}`, or select another directory with --state-dir{hint}"
     )
@@ -237,11 +244,11 @@ def _send(connection: socket.socket, request: dict[str, Any], payload: bytes = b
         raise LinkError("timed out sending the request: the node is busy; retry later")
 
 
-def _read_response(lines: IO[bytes], path: Path) -> dict[str, Any]:
+def _read_line(lines: IO[bytes], path: Path) -> bytes:
     try:
-        line = lines.readline()
+        return lines.readline()
     except ConnectionResetError:
-        line = b""
+        return b""
     except TimeoutError:
         raise LinkError(
             f"the node at {path} is still processing this request and may yet complete it; "
@@ -249,16 +256,18 @@ def _read_response(lines: IO[bytes], path: Path) -> dict[str, Any]:
         )
     except OSError as error:
         raise LinkError(f"the node at {path} did not respond: {error}")
-    if not line:
+
+
+def _read_response(lines: IO[bytes], path: Path) -> dict[str, Any]:
+    if not (line := _read_line(lines, path)):
         raise LinkError(f"the node at {path} closed the connection (is it run by another user?)")
     return _check_response(json.loads(line))
 
 
 def _check_response(response: dict[str, Any]) -> dict[str, Any]:
     if not response.pop("ok"):
-        error_type = NotAllowed if response.get("kind") == "NotAllowed" else PlumtreeError
         text = response.get("error", "refused")
         if text.startswith(UNKNOWN_OP):
             text = f"the node is too old for this command ({text}); upgrade it"
-        raise error_type(text)
+        raise unpack_error([response.get("kind"), text])
     return response

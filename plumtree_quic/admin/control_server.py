@@ -3,9 +3,10 @@
 Root and the node's user have full access; permissions.py governs other users. Each request has an
 ``op`` field and gets one response, which has an ``ok`` field. After its response, ``subscribe``
 streams one object per message and, if ``order`` is "fifo", one per gap. ``replay`` streams one
-object per dead letter before its response. ``publish`` and ``request`` take their payload in one of
-two forms: as base64 in the ``payload`` field, or as raw bytes after the request line, with their
-length in the ``bytes`` field. Large payloads share the limits of client_quota.py with clients.
+object per dead letter before its response, and ``failed`` one per page of jobs. ``publish`` and
+``request`` take their payload in one of two forms: as base64 in the ``payload`` field, or as raw
+bytes after the request line, with their length in the ``bytes`` field. Large payloads share the
+limits of client_quota.py with clients. ``retry_failed`` and ``discard_failed`` take raw bytes too.
 
 The client socket can also publish, subscribe and send requests. The commands do so here, because a
 0.1.0 node has no client socket, and the client protocol does not report the range of a gap.
@@ -27,7 +28,7 @@ from typing import Any
 
 from cryptography.hazmat.primitives.hashes import SHA256
 
-from plumtree_quic.admin import reports
+from plumtree_quic.admin import failed_jobs, reports
 from plumtree_quic.admin.client_sessions import (
     ClientListener,
     read_upload,
@@ -40,8 +41,15 @@ from plumtree_quic.admin.replay import replay_stored
 from plumtree_quic.admin.socket_directory import SocketDirectory, StateDirInUse
 from plumtree_quic.admin.unix_server import start_unix_server
 from plumtree_quic.api.results import Reply
-from plumtree_quic.client.protocol.frames import LARGE_FRAME_BYTES, SOCKET_NAME, check_socket_path
+from plumtree_quic.client.protocol.frames import (
+    JOB_CHANGE_OPS,
+    LARGE_FRAME_BYTES,
+    SOCKET_NAME,
+    check_socket_path,
+    pack_error,
+)
 from plumtree_quic.concurrency.paths import absolute_path
+from plumtree_quic.config.arguments import check_count
 from plumtree_quic.errors import UNKNOWN_OP, ConfigError, MessageTooLarge, PlumtreeError
 from plumtree_quic.node import Gap, Message, Node, OrderedSubscription, Subscription
 from plumtree_quic.node.application import ApplicationStatus
@@ -91,7 +99,9 @@ class ControlServer:
         self._server: asyncio.Server | None = None
         self._session_tasks: set[asyncio.Task[None]] = set()
         self.leave_asked = asyncio.Event()
-        self._client_listener = ClientListener(node, self._access, self.leave_asked)
+        self._client_listener = ClientListener(
+            node, self._access, self.leave_asked, Path(self._state_dir)
+        )
 
     async def start(self) -> None:
         """Create the sockets. Raises ConfigError if another process is serving them."""
@@ -182,6 +192,9 @@ class ControlServer:
                         await _write(writer, result)
                 await _write(writer, {"ok": True})
                 return
+            if request.get("op") in ("failed", *JOB_CHANGE_OPS):
+                await _write(writer, await self._serve_failed_jobs(request, reader, writer))
+                return
             response = {"ok": True, **await self._dispatch(request, reader, permissions)}
         except PermissionDenied as error:
             await _write(writer, {"ok": False, "error": str(error), "kind": "NotAllowed"})
@@ -193,6 +206,21 @@ class ControlServer:
         except (PlumtreeError, ValueError, TypeError, RecursionError) as error:
             response = {"ok": False, "error": str(error) or type(error).__name__}
         await _write(writer, response)
+
+    async def _serve_failed_jobs(
+        self, request: dict[str, Any], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> dict[str, Any]:
+        """Return the response. An error has a "kind", so that it can be passed on to a client."""
+        try:
+            if request["op"] == "failed":
+                async for page in failed_jobs.own_pages(self._node, request):
+                    await _write(writer, {"jobs": page})
+                return {"ok": True}
+            size = check_count("bytes", request.get("bytes", 0), 0, "bytes")
+            ids = await reader.readexactly(size)  # needs no limit, since only the owner gets here
+            return {"ok": True, "count": await failed_jobs.change_own(self._node, request, ids)}
+        except PlumtreeError as error:
+            return {"ok": False, "error": str(error), "kind": pack_error(error)[0]}
 
     async def _dispatch(
         self, request: dict[str, Any], reader: asyncio.StreamReader, permissions: Permissions
@@ -227,7 +255,7 @@ class ControlServer:
                 await asyncio.shield(lifecycle_of(node).read_crls())
                 return _reload(node)
             case "forget_group":
-                return {"abandoned": node.forget_group(request.get("group", ""))}
+                return _forget_group(node, request.get("group", ""), permissions)
             case "drain":
                 # "acknowledged" is whether the peers confirmed receipt of all pending messages.
                 return {"acknowledged": await node.drain()}
@@ -337,6 +365,15 @@ def _encode_reply(reply: Reply) -> dict[str, Any]:
     if reply.error is not None:
         return {"origin": reply.origin, "error": str(reply.error)}
     return {"origin": reply.origin, "payload": base64.b64encode(reply.payload).decode()}
+
+
+def _forget_group(node: Node, name: str, permissions: Permissions) -> dict[str, Any]:
+    for group in ApplicationStatus(node).kept_groups():
+        if group.name == name and group.is_declared:
+            permissions.check_owner("forgetting a declared group discards its jobs, so it")
+            node.forget_group(name)
+            return {"abandoned": group.pending, "failed": group.failed}
+    return {"abandoned": node.forget_group(name)}
 
 
 def _reload(node: Node) -> dict[str, Any]:

@@ -30,6 +30,7 @@ logger = logging.getLogger("plumtree_quic")
 
 # The permission that each op (type of request) requires. Unlisted ops require "operate".
 _ANY_PERMISSION = ""  # any one permission is enough
+_OWNER_ONLY = "owner"  # not in PERMISSIONS, so `socket_group` cannot grant it
 _REQUIRED_PERMISSION = {
     "publish": "publish",
     "covered": "publish",  # asks which members have received a broadcast
@@ -38,6 +39,9 @@ _REQUIRED_PERMISSION = {
     "subscribe": "subscribe",
     "ack": "subscribe",
     "report": "subscribe",  # the losses and stuck calls of a client's subscribers
+    "failed": "subscribe",  # IDs and topics, which a subscriber sees too
+    "retry_failed": _OWNER_ONLY,
+    "discard_failed": _OWNER_ONLY,
     "map_get": "subscribe",
     "map_changes": "subscribe",
     "map_write": "publish",
@@ -81,12 +85,20 @@ class Permissions:
     def check(self, op: object) -> None:
         """Raise PermissionDenied unless the process may call `op`."""
         required = _REQUIRED_PERMISSION.get(str(op), "operate")
+        if required == _OWNER_ONLY:
+            self.check_owner(str(op))
+            return
         if required == _ANY_PERMISSION and not self.granted:
             raise PermissionDenied(f"{op!s:.40} requires permission to use this node: {self.hint}")
         if required != _ANY_PERMISSION and required not in self.granted:
             raise PermissionDenied(
                 f"{op!s:.40} requires the {required!r} permission on this node: {self.hint}"
             )
+
+    def check_owner(self, action: str) -> None:
+        """Raise PermissionDenied unless the process is the node's own user or root."""
+        if self.uid is not None:
+            raise PermissionDenied(f"{action} is allowed only for the node's own user and root")
 
 
 _OWNER_PERMISSIONS = Permissions(frozenset(PERMISSIONS), None)

@@ -251,6 +251,10 @@ def forget_group(state_dir: str, as_json: bool, group: str) -> None:
     number. Run it on each node that keeps the group; `plumtree-quic status` lists a node's groups.
     If the group returns, it handles all retained messages, even those that it handled before.
 
+    For a group declared with keep_for, this deletes the declaration and all pending and failed
+    jobs, and only the node's own user and root may do it. Remove the declaration from the code or
+    settings too. Instances that share a state directory each have a subdirectory to run it in.
+
     Exits with 1 if the group still has replicas, or if the node does not keep it.
     """
     from plumtree_quic.api.work import check_group_name  # slow to import
@@ -258,6 +262,8 @@ def forget_group(state_dir: str, as_json: bool, group: str) -> None:
     request = {"op": "forget_group", "group": check_group_name(group)}
     response = send_request(socket_path(state_dir), request)
     summary = f"forgot group {group!r}; pending messages given up: {response['abandoned']:,}"
+    if "failed" in response:  # only for a declared group
+        summary += f"; failed jobs discarded: {response['failed']:,}"
     click.echo(json.dumps(response) if as_json else summary)
 
 

@@ -56,6 +56,10 @@ plumtree-quic describe --state-dir state version=1.4 role=primary
 plumtree-quic describe --state-dir state role=""",
     "drain": """\
 plumtree-quic drain --state-dir state""",
+    "failed": """\
+plumtree-quic failed --state-dir state billing
+plumtree-quic failed --state-dir state billing --retry --all
+plumtree-quic failed --state-dir state billing --discard web/1767225600000/42""",
     "forget-group": """\
 plumtree-quic forget-group --state-dir state billing""",
     "leave": """\

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
     from opentelemetry.trace import Tracer
 
+    from plumtree_quic.api.failed import FailedMessage
     from plumtree_quic.api.members import Member
     from plumtree_quic.api.message import Message
     from plumtree_quic.api.results import Reply
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
     from plumtree_quic.client.subscribers.subscriber import Subscriber
     from plumtree_quic.client.subscriptions import ClientSubscription
     from plumtree_quic.client.transport.thread_connection import ThreadConnection
-    from plumtree_quic.ids import NodeId
+    from plumtree_quic.ids import MessageId, NodeId
     from plumtree_quic.observe.health import Health
 
 _T = TypeVar("_T")
@@ -204,7 +205,8 @@ class Client:
         """Publish several messages to one topic, in order, more cheaply than with `broadcast`.
 
         All sizes are checked before anything is sent. If the call fails partway, the first messages
-        may already have been sent; the error says what is known.
+        may already have been sent; the error says what is known. An outbox that fills up partway
+        raises StoreError, because OutboxFull means that nothing was sent.
 
         The receipt has the first message's ID. Its `covered` and `accepted_by` wait for all of the
         messages, but raise LocalProtocolError if sending took more than 1,024 calls to the node.
@@ -415,6 +417,45 @@ class Client:
         from plumtree_quic.client.maps import ClientMap
 
         return ClientMap(name, kind, self._run)
+
+    # --- failed jobs ----------------------------------------------------------------------------
+
+    def failed(
+        self, group: str, *, limit: int | None = None, timeout: float | None = None
+    ) -> "list[FailedMessage]":
+        """Return the failed jobs of a group that the node declares. See `Node.failed`.
+
+        If several instances share the state directory, this and the next two methods cover all
+        that are running. The list is then ordered by instance, and oldest first within each.
+        """
+        return self._run(self._calls.failed(group, limit), timeout)
+
+    def retry_failed(
+        self,
+        group: str,
+        ids: "Iterable[MessageId | str] | None" = None,
+        *,
+        timeout: float | None = None,
+    ) -> int:
+        """Publish failed jobs again, and return their number. See `Node.retry_failed`.
+
+        Only the node's own user and root may call this. After a TimedOut, some jobs may have been
+        retried, and the others are still listed.
+        """
+        return self._run(self._calls.change_failed("retry_failed", group, ids), timeout)
+
+    def discard_failed(
+        self,
+        group: str,
+        ids: "Iterable[MessageId | str] | None" = None,
+        *,
+        timeout: float | None = None,
+    ) -> int:
+        """Delete failed jobs, and return their number. See `Node.discard_failed`.
+
+        Only the node's own user and root may call this.
+        """
+        return self._run(self._calls.change_failed("discard_failed", group, ids), timeout)
 
     # --- requests and queries -------------------------------------------------------------------
 

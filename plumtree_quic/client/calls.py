@@ -17,13 +17,28 @@ from plumtree_quic.client.arguments import (
     parse_payload,
     parse_topic,
 )
-from plumtree_quic.client.protocol.frames import MAX_BATCH_BYTES, ClientFrame, unpack_error
+from plumtree_quic.client.protocol.frames import (
+    MAX_BATCH_BYTES,
+    MAX_UPDATE_BYTES,
+    ClientFrame,
+    unpack_error,
+)
 from plumtree_quic.client.protocol.session import ClientCall, Session
 from plumtree_quic.client.transport.connection import Connection
-from plumtree_quic.errors import LinkError, NotCovered, PlumtreeError, ReplyLost, TimedOut
+from plumtree_quic.errors import (
+    LinkError,
+    MessageTooLarge,
+    NotCovered,
+    OutboxFull,
+    PlumtreeError,
+    ReplyLost,
+    StoreError,
+    TimedOut,
+)
 from plumtree_quic.ids import MessageId, NodeId
 
 if TYPE_CHECKING:
+    from plumtree_quic.api.failed import FailedMessage
     from plumtree_quic.api.members import Member
     from plumtree_quic.api.spans import OpenSpan
     from plumtree_quic.observe.health import Health
@@ -115,7 +130,9 @@ def broadcast_many(
                 if not sent:
                     raise
                 text = f"{sent} of {len(bodies)} messages were sent before this error: {error}"
-                # A LinkError would imply that nothing was sent.
+                # A LinkError or OutboxFull would imply that nothing was sent.
+                if isinstance(error, OutboxFull):
+                    raise StoreError(text)
                 raise ReplyLost(text) if isinstance(error, LinkError) else type(error)(text)
             sent += len(batch)
             call_ids.setdefault(call.session, []).append(call.number)
@@ -200,6 +217,39 @@ def accepted_by(
             # invite the caller to publish the message again.
             text = f"group {group!r} did not confirm the message within {timeout_s:g} s"
             raise NotCovered(f"{text}: the local node accepted it, but is busy or stalled", ())
+
+    return operation
+
+
+def failed(group: str, limit: int | None) -> "Operation[list[FailedMessage]]":
+    """See `Client.failed`."""
+    from plumtree_quic.api.work import check_group_name
+    from plumtree_quic.client.protocol.failed_jobs import unpack_page
+
+    fields = {"op": "failed", "group": check_group_name(group), "limit": limit}
+
+    async def operation(connection: Connection, timeout_s: float) -> "list[FailedMessage]":
+        call = await connection.call(fields | {"shared": connection.is_shared()}, b"", timeout_s)
+        pages = map(json.loads, call.response[1].splitlines())
+        return [job for page in pages for job in unpack_page(page)]
+
+    return operation
+
+
+def change_failed(op: str, group: str, ids: object) -> Operation[int]:
+    """See `Client.retry_failed` and `Client.discard_failed`."""
+    from plumtree_quic.api.work import check_group_name
+    from plumtree_quic.client.protocol.failed_jobs import pack_ids
+
+    fields = {"op": op, "group": check_group_name(group), "all": ids is None}
+    payload = b"" if ids is None else pack_ids(ids)
+    if len(payload) > MAX_UPDATE_BYTES:
+        raise MessageTooLarge("too many IDs for one call; split them, or omit them to select all")
+
+    async def operation(connection: Connection, timeout_s: float) -> int:
+        shared = {"shared": connection.is_shared()}
+        call = await connection.call(fields | shared, payload, timeout_s)
+        return int(call.response[0]["count"])
 
     return operation
 

@@ -11,6 +11,7 @@ import tempfile
 import plumtree_quic.api.members
 import plumtree_quic.api.work
 import plumtree_quic.client.maps
+import plumtree_quic.client.protocol.failed_jobs
 import plumtree_quic.client.subscriptions
 import plumtree_quic.config.encoding_advice
 import plumtree_quic.messages.groups

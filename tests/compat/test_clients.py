@@ -12,6 +12,7 @@ from plumtree_quic.client.protocol.session import Session
 from plumtree_quic.client.transport import connection
 from tests.compat.conftest import between, since
 from tests.rigs.clients import answers_ping_and_probe, serving
+from tests.rigs.failed_jobs import MIN_MESSAGES, declaring, fill_outbox
 from tests.rigs.site import Site
 from tests.rigs.waiting import WAIT_S, until
 
@@ -22,6 +23,14 @@ from plumtree_quic import Client
 
 with Client(".") as client:
     print(client.broadcast_many([bytes(40_000)] * 2, "orders").covered().count)
+"""
+REJECTED_CLIENT = """
+from plumtree_quic import Client
+
+try:
+    Client(".").broadcast(b"", "orders")
+except Exception as error:
+    print(type(error).__name__, "outbox" in str(error))
 """
 FAILING_CLIENT = """
 import threading
@@ -65,6 +74,26 @@ async def test_released_node_is_called_too_old_and_keeps_the_connection(released
         words = ["forget-group", "--state-dir", str(tmp_path), "billing"]
         assert await asyncio.to_thread(main.run, words) == 1
         assert "too old for this command" in capsys.readouterr().err
+
+
+@between("0.2.0", "0.4.0")
+async def test_released_node_is_too_old_for_failed_jobs(released, tmp_path, capsys):
+    many_ids = [f"a/1/{seq}" for seq in range(100_000)]
+    async with released_node(released, tmp_path), AsyncClient(tmp_path, timeout=WAIT_S) as client:
+        with pytest.raises(ConfigError, match="too old for failed; upgrade it"):
+            await client.failed("billing")
+        with pytest.raises(ConfigError, match="too old for retry_failed; upgrade it"):
+            await client.retry_failed("billing", many_ids)
+        words = ["failed", "--state-dir", str(tmp_path), "billing", "--discard", "--all"]
+        assert await asyncio.to_thread(main.run, words) == 1
+        assert "too old for this command" in capsys.readouterr().err
+
+
+@since("0.2.0")
+async def test_released_client_sees_a_full_outbox_as_a_store_error(released, pki, tmp_path):
+    async with declaring(pki, tmp_path, max_messages=MIN_MESSAGES) as node:
+        await fill_outbox(node)
+        assert await run_client(REJECTED_CLIENT, released, tmp_path) == b"StoreError True\n"
 
 
 @between("0.2.0", "0.4.0")

@@ -36,7 +36,9 @@ HIGH_WATER_BYTES = 64 << 10
 LARGE_FRAME_BYTES = 1 << 20
 """Frames longer than this count against a memory budget shared by all of a node's clients."""
 MAX_UPDATE_BYTES = 4 << 20
-"""The payload limit of a `map_update` call, which holds a full map."""
+"""The payload limit of UPDATE_OPS. It holds a full map, or the IDs of 500,000 failed jobs."""
+JOB_CHANGE_OPS = ("retry_failed", "discard_failed")
+UPDATE_OPS = ("map_update", *JOB_CHANGE_OPS)
 _LENGTH_PREFIX_BYTES = 4
 
 # Faster than `json.dumps`, which creates an encoder on every call, and than `json.loads`, which
@@ -237,6 +239,23 @@ def pack_error(error: Exception) -> list[Any]:
         return [type(error).__name__, *error.__reduce__()[1]]
     known_names = [cls.__name__ for cls in type(error).__mro__ if hasattr(errors, cls.__name__)]
     return [known_names[0] if known_names else "ConfigError", str(error) or type(error).__name__]
+
+
+def error_fields(error: Exception) -> dict[str, Any]:
+    """Return the header fields that report a failed call."""
+    if isinstance(error, errors.OutboxFull):
+        # Clients up to 0.4.0 lack this class, and would raise a plain PlumtreeError for its name.
+        return {"error": ["StoreError", str(error)], "subclass": "OutboxFull"}
+    return {"error": pack_error(error)}
+
+
+def parse_error_fields(fields: Mapping[str, Any]) -> PlumtreeError:
+    """Reverse `error_fields`."""
+    error = unpack_error(fields["error"])
+    subclass = getattr(errors, str(fields.get("subclass")), None)
+    if isinstance(subclass, type) and issubclass(subclass, type(error)):
+        return subclass(*error.args)
+    return error
 
 
 def unpack_error(packed: list[Any]) -> PlumtreeError:

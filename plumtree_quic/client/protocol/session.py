@@ -11,13 +11,15 @@ from typing import Any
 
 from plumtree_quic.client.protocol.frames import (
     HIGH_WATER_BYTES,
+    JOB_CHANGE_OPS,
     LARGE_FRAME_BYTES,
     MAX_HEADER_BYTES,
+    UPDATE_OPS,
     VERSION,
     ClientFrame,
     FrameParser,
     pack,
-    unpack_error,
+    parse_error_fields,
 )
 from plumtree_quic.client.protocol.liveness import Liveness
 from plumtree_quic.errors import (
@@ -40,7 +42,7 @@ _SMALL_CALL_BYTES = _LEGACY_MAX_CALL_BYTES // _LEGACY_MAX_CALLS
 # `cancel`. Each kind of long-running call therefore gets only this fraction of the limits, and
 # excess calls are queued.
 _LIMIT_FRACTIONS = {"request": 0.75, "publish": 0.2}
-# "covered" and "accepted_by" wait for other members, so they share the limit for requests.
+# The other calls that wait for members or instances share the limit for requests.
 # "stream" calls are never queued, so that no later call or `cancel` overtakes them.
 _KIND_BY_OP = {
     "subscribe": "stream",
@@ -49,6 +51,7 @@ _KIND_BY_OP = {
     "publish": "publish",
     "covered": "request",
     "accepted_by": "request",
+    **dict.fromkeys(("failed", *JOB_CHANGE_OPS), "request"),
 } | dict.fromkeys(("request", "request_any", "request_any_reply", "request_all"), "request")
 # Calls above LARGE_FRAME_BYTES have separate limits for each kind: (call count, total bytes).
 _LARGE_CALL_LIMITS = 12, 24 << 20
@@ -153,6 +156,7 @@ class Session:
         self._max_payload_bytes = 0
         self.max_update_bytes = 0  # stays 0 if the node has no `map_update`
         self.accepts_reports = False
+        self._has_failed_jobs = False
         self._limits: dict[str, tuple[float, float]] = {}
         self._groups: defaultdict[tuple[str, bool, str], _CallGroup] = defaultdict(_CallGroup)
 
@@ -166,8 +170,10 @@ class Session:
 
     def start(self, fields: dict[str, Any], payload: bytes = b"") -> ClientCall:
         """Start a call. Raises ConfigError or MessageTooLarge."""
+        if fields["op"] in JOB_CHANGE_OPS and not self._has_failed_jobs:
+            raise self._too_old_error(fields["op"])  # it would disconnect over a long list of IDs
         # The payloads of a batch and the entries of an update were checked already.
-        is_update = fields["op"] == "map_update" and len(payload) <= self.max_update_bytes
+        is_update = fields["op"] in UPDATE_OPS and len(payload) <= self.max_update_bytes
         if "sizes" not in fields and not is_update:
             self.check_size(len(payload))
         self._last_number += 1
@@ -304,6 +310,7 @@ class Session:
         self._max_payload_bytes = fields["payload_bytes_max"]
         self.max_update_bytes = fields.get("update_bytes_max", 0)
         self.accepts_reports = fields.get("reports") is True
+        self._has_failed_jobs = fields.get("failed_jobs") is True
         max_calls = fields.get("calls_max", _LEGACY_MAX_CALLS)
         max_bytes = fields.get("call_bytes_max", _LEGACY_MAX_CALL_BYTES)
         self._limits = {
@@ -318,9 +325,9 @@ class Session:
             self.is_leaving = True
             error = CallNotStarted(f"the node at {self.path} is leaving; nothing was sent")
         elif "error" in fields:
-            error = unpack_error(fields["error"])
+            error = parse_error_fields(fields)
             if isinstance(error, ConfigError) and str(error).startswith(UNKNOWN_OP):
-                error = ConfigError(f"the node at {self.path} is too old for {call.op}; upgrade it")
+                error = self._too_old_error(call.op)
         else:
             call.response = fields["answer"], body  # "answer" holds the response's fields
         if error is not None or call.op != "subscribe":
@@ -362,6 +369,9 @@ class Session:
         self._groups.clear()
         self.outgoing = bytearray()
         self._on_change(self)
+
+    def _too_old_error(self, op: str) -> ConfigError:
+        return ConfigError(f"the node at {self.path} is too old for {op}; upgrade it")
 
     def _unsent_error(self) -> CallNotStarted:
         text = f"the connection to {self.path} was closed ({self.close_reason}); nothing was sent"

@@ -129,6 +129,10 @@ class Connection:
         self._session = None
         self._wake_all()
 
+    def is_shared(self) -> bool:
+        """Return whether further nodes have had sockets in subdirectories of the directory."""
+        return sockets_in(self._directory) != [self._directory / SOCKET_NAME]
+
     # --- connecting -------------------------------------------------------------------------------
 
     async def get_session(self, deadline: float) -> Session:
