@@ -96,7 +96,7 @@ GROUPS = (
         "Anti-entropy and store",
         "A node without a store omits the store metrics, and an in-memory store omits those about "
         "the disk. The store counts each chunk of a large message as a message.",
-        "sync_ store_",
+        "sync_ store_ outbox_",
     ),
 )
 
@@ -178,6 +178,8 @@ counters](#loss-counters). |
 `group.split`, `group.key_mismatch`, `group.suspect`, `group.poison`, `group.given_back`, \
 `group.deserted`, `group.unserved`, `group.unkept`, `group.forgotten`, `group.failed` | See \
 [Workers](groups.md). |
+| `outbox.adopted`, `outbox.unadopted` | This node has taken over the work in the state directory \
+of a stopped instance, or cannot do so. The message names the directory and the reason. |
 | `subscriber.error`, `subscriber.key_error`, `subscriber.blocking`, `subscription.pattern`, \
 `handler.error`, `handler.blocking`, `handler.overdue`, `delegate.error` | Fix your \
 application code. |

@@ -134,7 +134,7 @@ groups:
           runbook: docs/monitoring.md#plumtreegroupmissing
           summary: "Group {{ $labels.group }} has no replica and no keeper"
           description: "Start a replica. Unless the group is durable, it is missing messages."
-      # The next two alerts wait only briefly, because the default retention is five minutes.
+      # The next two alerts wait only briefly, because some keepers retain messages for minutes.
       - alert: PlumtreeGroupWithoutReplicas
         expr: plumtree_kept_group_pending > 0 and plumtree_kept_group_replicas == 0
         for: 1m
@@ -142,7 +142,7 @@ groups:
         annotations:
           runbook: docs/monitoring.md#plumtreegroupwithoutreplicas
           summary: "Group {{ $labels.group }} has no replica (pending at {{ $labels.instance }}: {{ $value }})"
-          description: "Start a replica before the pending messages expire."
+          description: "Start a replica. Pending messages expire or, in a declared group, fill the outbox."
       - alert: PlumtreeGroupMessagesExpiring
         expr: plumtree_kept_group_retention_used_ratio > 0.5
         for: 30s
@@ -153,6 +153,32 @@ groups:
             Messages for group {{ $labels.group }} have used {{ $value | humanizePercentage }} of
             their retention at {{ $labels.instance }}
           description: "They are lost at 100%. Start or add replicas."
+      # `>=` keeps the larger of the two ratios.
+      - alert: PlumtreeOutboxFilling
+        expr: >-
+          (
+            plumtree_outbox_messages / plumtree_outbox_max_messages
+            >= plumtree_outbox_bytes / plumtree_outbox_max_bytes
+            or plumtree_outbox_bytes / plumtree_outbox_max_bytes
+          ) > 0.5
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          runbook: docs/monitoring.md#plumtreeoutboxfilling
+          summary: "The outbox of {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
+          description: >-
+            At 100%, publishing raises OutboxFull. Start or add replicas, and retry or discard
+            failed jobs.
+      - alert: PlumtreeFailedJobs
+        expr: plumtree_kept_group_failed > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          runbook: docs/monitoring.md#plumtreefailedjobs
+          summary: "Group {{ $labels.group }} has failed jobs (at {{ $labels.instance }}: {{ $value }})"
+          description: >-
+            Fix the cause, then run `plumtree-quic failed {{ $labels.group }} --retry --all` on that
+            node.
       - alert: PlumtreeHandlerFailing
         expr: >-
           sum by (job, handler) (plumtree:handler_failed:increase5m{reason!="unanswered"})

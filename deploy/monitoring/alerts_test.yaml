@@ -122,12 +122,90 @@ tests:
             exp_annotations:
               runbook: docs/monitoring.md#plumtreegroupwithoutreplicas
               summary: "Group billing has no replica (pending at a: 25)"
-              description: "Start a replica before the pending messages expire."
+              description: "Start a replica. Pending messages expire or, in a declared group, fill the outbox."
       - eval_time: 5m
         alertname: PlumtreeGroupWithoutReplicas
         exp_alerts: []
 
-  - name: PlumtreeGroupMessagesExpiring fires within the default retention, but not for a new group
+  - name: PlumtreeOutboxFilling follows the nearer limit, and ignores bursts and undeclared work
+    interval: 1m
+    input_series:
+      - series: 'plumtree_outbox_messages{job="c", instance="many"}'
+        values: "0 200 400 600 700 0"
+      - series: 'plumtree_outbox_max_messages{job="c", instance="many"}'
+        values: "1000x5"
+      - series: 'plumtree_outbox_bytes{job="c", instance="many"}'
+        values: "0 100 200 300 400 0"
+      - series: 'plumtree_outbox_max_bytes{job="c", instance="many"}'
+        values: "10000x5"
+      - series: 'plumtree_outbox_messages{job="c", instance="large"}'
+        values: "0 200 400 510 550 0"
+      - series: 'plumtree_outbox_max_messages{job="c", instance="large"}'
+        values: "1000x5"
+      - series: 'plumtree_outbox_bytes{job="c", instance="large"}'
+        values: "0 2000 4000 6000 8000 0"
+      - series: 'plumtree_outbox_max_bytes{job="c", instance="large"}'
+        values: "10000x5"
+      - series: 'plumtree_outbox_messages{job="c", instance="burst"}'
+        values: "0 0 0 0 900 0"
+      - series: 'plumtree_outbox_max_messages{job="c", instance="burst"}'
+        values: "1000x5"
+      - series: 'plumtree_outbox_bytes{job="c", instance="burst"}'
+        values: "0x5"
+      - series: 'plumtree_outbox_max_bytes{job="c", instance="burst"}'
+        values: "10000x5"
+      - series: 'plumtree_outbox_undeclared_bytes{job="c", instance="burst"}'
+        values: "9000x5"
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: PlumtreeOutboxFilling
+        exp_alerts: []
+      - eval_time: 4m
+        alertname: PlumtreeOutboxFilling
+        exp_alerts:
+          - exp_labels: {severity: critical, job: c, instance: many}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreeoutboxfilling
+              summary: "The outbox of many is 70% full"
+              description: >-
+                At 100%, publishing raises OutboxFull. Start or add replicas, and retry or discard
+                failed jobs.
+          - exp_labels: {severity: critical, job: c, instance: large}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreeoutboxfilling
+              summary: "The outbox of large is 80% full"
+              description: >-
+                At 100%, publishing raises OutboxFull. Start or add replicas, and retry or discard
+                failed jobs.
+      - eval_time: 5m
+        alertname: PlumtreeOutboxFilling
+        exp_alerts: []
+
+  - name: PlumtreeFailedJobs fires until the last job is retried or discarded
+    interval: 1m
+    input_series:
+      - series: 'plumtree_kept_group_failed{job="c", instance="a", group="billing"}'
+        values: "0 3 3 3 1 0"
+      - series: 'plumtree_kept_group_failed{job="c", instance="a", group="mail"}'
+        values: "0x5"
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: PlumtreeFailedJobs
+        exp_alerts: []
+      - eval_time: 4m
+        alertname: PlumtreeFailedJobs
+        exp_alerts:
+          - exp_labels: {severity: warning, job: c, instance: a, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreefailedjobs
+              summary: "Group billing has failed jobs (at a: 1)"
+              description: >-
+                Fix the cause, then run `plumtree-quic failed billing --retry --all` on that node.
+      - eval_time: 5m
+        alertname: PlumtreeFailedJobs
+        exp_alerts: []
+
+  - name: PlumtreeGroupMessagesExpiring fires within five minutes, but not for a new group
     interval: 1m
     input_series:
       - series: 'plumtree_kept_group_retention_used_ratio{job="c", instance="a", group="billing"}'

@@ -9,12 +9,12 @@ from typing import Any
 from rich.text import Text
 
 from plumtree_quic.errors import escape
+from plumtree_quic.observe.expiry import format_remaining
 
 _GROUP = (
     "group {name}: replicas {replicas}, backlog {backlog:,} (oldest {oldest_s:.1f} s), "
     "handled here {handled:,}, dropped {total:,}"
 )
-_KEPT = "pending {pending:,}, retention used {used:.0%}"
 _MAP = "map {name}: keys {keys:,}, bytes {bytes:,}, writers {writers}"
 
 
@@ -31,15 +31,26 @@ def application_lines(response: dict[str, Any]) -> Iterator[Text]:
         rows = [row for row in subscribers if row["group"] == group["name"]]
         yield from _call_lines("  subscriber", rows)
         if kept := kept_groups.pop(group["name"], None):
-            yield Text(f"  keeping messages: {_KEPT.format(**kept)}")
+            yield Text(f"  keeping messages: {_kept_counts(kept)}")
     for name, kept in kept_groups.items():
-        counts = f"replicas {kept['replicas']}, {_KEPT.format(**kept)}"
+        counts = f"replicas {kept['replicas']}, {_kept_counts(kept)}"
         yield Text(f"keeping messages for group {name}: {counts}")
     yield from _call_lines("handler", response.get("handlers", ()))
     yield from _call_lines("requests to", response.get("requests", ()))
     for shared in response.get("maps", ()):
         line = _MAP.format(**shared)
         yield Text(line if shared["is_ready"] else f"{line} (not loaded yet)")
+
+
+def _kept_counts(kept: dict[str, Any]) -> str:
+    parts = [f"pending {kept['pending']:,}"]
+    if is_declared := kept.get("is_declared"):
+        parts.append(f"failed {kept['failed']:,}")
+    if oldest_s := kept.get("oldest_s"):
+        parts.append(f"oldest {format_remaining(oldest_s)}")
+    used = f"{kept['used']:.0%}"
+    parts.append(f"outbox {used} full" if is_declared else f"retention used {used}")
+    return ", ".join(parts)
 
 
 def _call_lines(kind: str, rows: list[dict[str, Any]]) -> Iterator[Text]:

@@ -5,7 +5,7 @@ import contextlib
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from plumtree_quic import PlumtreeConfig
+from plumtree_quic import GiveUp, MemoryStore, PlumtreeConfig
 from plumtree_quic.admin import reports
 from plumtree_quic.admin.application import ApplicationRecorder
 from plumtree_quic.admin.metrics import render
@@ -53,6 +53,9 @@ async def test_metrics_follow_messages_from_pending_to_expired():
             ("kept_group_replicas", "g"): 1,
             ("kept_group_pending", "g"): 0,
             ("kept_group_retention_used_ratio", "g"): 0,
+            ("kept_group_failed", "g"): 0,
+            ("kept_group_oldest_seconds", "g"): 0,
+            ("kept_group_declared", "g"): 0,
             ("losses_total", "kept_expired"): 0,
             ("losses_total", "kept_dropped"): 0,
             ("losses_total", "kept_abandoned"): 0,
@@ -69,6 +72,35 @@ async def test_metrics_follow_messages_from_pending_to_expired():
         assert metrics["losses_total", "kept_expired"] == 25
         assert metrics["kept_group_pending", "g"] == 0
         assert metrics["kept_group_retention_used_ratio", "g"] == 0
+
+
+@virtual
+async def test_declared_group_shows_its_failed_jobs_and_the_outbox(capsys):
+    async def give_up(_worker, _message):
+        raise GiveUp("card declined")
+
+    async with cluster(0) as net:
+        web = net.node("web", store=MemoryStore(messages_max=1_000))
+        web.keep_for("g", topics="orders", replicas="/node/billing")
+        await web.start()
+        worker = await start(net, "billing", durable=True, work=give_up)
+        await publish(web, 3)
+        await asyncio.sleep(10)
+        await worker.stop()
+        await publish(web, 597)
+        await asyncio.sleep(190)
+        metrics = kept_metrics(web)
+        assert 195 < metrics["kept_group_oldest_seconds", "g"] < 210
+        names = ("pending", "failed", "declared", "retention_used_ratio")
+        assert [metrics[f"kept_group_{name}", "g"] for name in names] == [597, 3, 1, 0]
+        lines = render(web)[0].decode().splitlines()
+        assert {"plumtree_outbox_messages 600.0", "plumtree_outbox_max_messages 1000.0"} < set(
+            lines
+        )
+        counts = "replicas 0, pending 597, failed 3, oldest 3 minutes, outbox 60% full"
+        assert f"keeping messages for group g: {counts}" in status_lines(
+            capsys, reports.status(web)
+        )
 
 
 @virtual
@@ -99,7 +131,10 @@ async def test_status_shows_a_kept_group_and_its_problem(capsys):
         await asyncio.sleep(20.2)
         response = reports.status(keeper)
         lines = status_lines(capsys, response)
-        line = "keeping messages for group g: replicas 0, pending 1,500, retention used 20%"
+        line = (
+            "keeping messages for group g: replicas 0, pending 1,500, oldest 20 s, "
+            "retention used 20%"
+        )
         (group,) = response["kept_groups"]
         assert "no replica" in group["problem"]
         assert line in lines

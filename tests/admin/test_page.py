@@ -14,6 +14,7 @@ from plumtree_quic import ConfigError, PlumtreeConfig, RemoteError
 from plumtree_quic.admin.application import MAX_ROWS
 from plumtree_quic.admin.http import HttpServer
 from tests.rigs.browser import CHROMIUM, browser
+from tests.rigs.failed_jobs import broken_replica, declaring, fail_jobs
 from tests.rigs.incident import incident
 from tests.rigs.nodes import joined, node
 from tests.rigs.pki import utc
@@ -254,6 +255,26 @@ async def test_application_panels_keep_names_as_text(pki, tmp_path, screenshots)
             assert await texts(tab, "#application :is(img, b)") == []
             assert await tab.value("document.title") != "hit"
             assert tab.problems == []
+        await server.close()
+
+
+async def test_declared_group_is_shown_with_its_failed_jobs(pki, tmp_path, screenshots):
+    async with (
+        declaring(pki, tmp_path / "state", max_messages=1_000) as web,
+        broken_replica(pki, web),
+        browser(tmp_path / "profile") as tab,
+    ):
+        server = HttpServer(web, "127.0.0.1:0")
+        await server.start()
+        await fail_jobs(web, 20)
+        await tab.show(f"http://{server.address}/", width=360)
+        await tab.wait_for("byId('subscribers').innerText.includes('oldest kept for')")
+        await tab.screenshot(screenshots / "page-360-declared.png")
+        (row,) = await texts(tab, "#subscribers tr")
+        assert row.startswith("declared group g")
+        assert "outbox 2% full" in row
+        assert "20 failed jobs to retry or discard" in await texts(tab, "#subscribers .warning")
+        assert (await tab.value(SCROLLS_SIDEWAYS), tab.problems) == (False, [])
         await server.close()
 
 

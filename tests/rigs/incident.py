@@ -46,6 +46,7 @@ class Shop:
         orders.subscriber("payments", send_receipt, retries=1, dead_letter="failed", concurrency=2)
         orders.subscriber("stock", self.update_stock)
         orders.subscriber("orders", charge, group="billing", durable=True)
+        orders.keep_for("billing", topics="orders", replicas="/node/orders")
         orders.handler("price", fail)
         web.handler("stock", fail)
 

@@ -301,14 +301,17 @@ function groupEntry(name) {
     group && `${number(group.handled)} handled here`,
     group?.backlog && `oldest message ${number(group.oldest_s, 1)} s`,
     kept && `keeping ${plural(kept.pending, "message")}`,
-    kept?.pending && `${number(100 * kept.used)}% of retention used`,
+    kept?.oldest_s >= 1 && `oldest kept for ${duration(kept.oldest_s)}`,
+    kept?.is_declared ? `outbox ${number(100 * kept.used)}% full` :
+      kept?.pending && `${number(100 * kept.used)}% of retention used`,
   ];
-  const cell = element("td", {}, kept || group.is_durable ? "durable group " : "group ",
-    userText(name),
+  const kind = kept?.is_declared ? "declared " : kept || group.is_durable ? "durable " : "";
+  const cell = element("td", {}, `${kind}group `, userText(name),
     calls ? note(subscriberName(calls), " · ", ...patternList(calls)) : null,
     element("span", { class: kept?.problem ? "muted note warning" : "muted note" },
       facts.filter(Boolean).join(" · ")),
     calls ? failureNotes(calls) : null,
+    warningNote(kept?.failed, `${plural(kept?.failed ?? 0, "failed job")} to retry or discard`),
     warningNote(dropped, `${number(dropped)} dropped`));
   return { cell, backlog: Math.max(group?.backlog ?? 0, kept?.pending ?? 0), calls };
 }
