@@ -119,7 +119,7 @@ class KeeperHealth:
                     yield "has pending messages on a topic that its replicas do not subscribe to"
                     break
         if declared.failed:
-            yield "has failed jobs; retry or discard them"
+            yield "has failed jobs; retry or discard them with `plumtree-quic failed`"
         is_full = self._archive.outbox.declared_share >= WARNING_SHARE
         if is_full and (declared.pending or declared.failed):
             yield "has work in an outbox that is a third full or more; a full one rejects new work"
