@@ -87,6 +87,13 @@ def retry_headers(job: Message, group: str) -> dict[str, str]:
     }
 
 
+def is_for_other_group(message: Message, group: str) -> bool:
+    """Whether a message is the retry of another group's job."""
+    headers = message.headers
+    # The dead letter of a retry has its headers too, but is meant for any group that reads it.
+    return headers.get(REPLAY_GROUP_HEADER, group) != group and SOURCE_TOPIC_HEADER not in headers
+
+
 def check_room_for_retry(packed: bytes, origin: NodeId, group: str) -> None:
     """Raise ConfigError if `retry_headers` might not fit beside a job's packed headers."""
     limit = MAX_HEADERS_BYTES - _RETRY_HEADER_BYTES - len(origin.name) - len(group)

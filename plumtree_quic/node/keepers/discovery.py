@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 import re
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING
 
 import attrs
@@ -29,6 +29,7 @@ from plumtree_quic.node.state import NodeState
 if TYPE_CHECKING:
     from plumtree_quic.messages.keepers import Declaration
     from plumtree_quic.node.keepers.acceptance import Acceptance
+    from plumtree_quic.node.keepers.admission import Admission
     from plumtree_quic.node.keepers.failed_jobs import FailedJobs
     from plumtree_quic.node.keepers.keeper import Keeper
     from plumtree_quic.node.siblings import Siblings
@@ -70,7 +71,7 @@ class Discovery:
     _config: PlumtreeConfig
     _ledgers: Mapping[str, bytes]
     _contents: OutboxContents | None
-    _set_admission: Callable[[Callable[[str, Sequence[bytes], bytes], None]], None]
+    _set_admission: Callable[[Admission], None]
     keeper: Keeper | None = None
     adoption: Adoption | None = None
     has_published: bool = False
@@ -99,7 +100,7 @@ class Discovery:
         assert self.keeper is not None
         if self.keeper.directory.declared and not self._is_admitting:
             self._is_admitting = True
-            self._set_admission(self.keeper.holdings.admit)
+            self._set_admission(self.keeper.admission)
             # Without it, jobs that overflow a replica's backlog are listed as failed.
             with contextlib.suppress(ConfigError):
                 unused = Builtin(lambda _: False, lambda *_: None)

@@ -8,7 +8,7 @@ from itertools import islice
 import attrs
 
 from plumtree_quic import wire
-from plumtree_quic.api.dead_letters import retry_headers
+from plumtree_quic.api.dead_letters import is_for_other_group, retry_headers
 from plumtree_quic.api.failed import FailedMessage
 from plumtree_quic.api.message import Message
 from plumtree_quic.errors import ConfigError, MessageTooLarge, NotAllowed, PlumtreeError, WireError
@@ -45,6 +45,8 @@ class FailedJobs:
     _save: Callable[[], Awaitable[None]]
     # Otherwise, two calls could both publish a job.
     _lock: asyncio.Lock = attrs.field(factory=asyncio.Lock)
+    # The retries being published. They outlive a canceled call, because they may have been sent.
+    _batch: "asyncio.Future[list[BaseException | None]] | None" = None
 
     # --- jobs that no replica would accept --------------------------------------------------------
 
@@ -98,6 +100,9 @@ class FailedJobs:
                 return declared
             await asyncio.sleep(LOAD_POLL_INTERVAL_S)
 
+    async def _wait_for_batch(self) -> list[BaseException]:
+        return list(filter(None, await asyncio.shield(self._batch))) if self._batch else []
+
     def _select(self, declared: DeclaredGroup, ids: Ids) -> SeqSets[Process]:
         """Return a copy of the failed jobs with these IDs, or of all. Raises ConfigError."""
         selected: SeqSets[Process] = SeqSets()
@@ -146,6 +151,7 @@ class FailedJobs:
     async def discard(self, name: str, ids: Ids) -> int:
         """See `Node.discard_failed`."""
         async with self._lock:
+            await self._wait_for_batch()
             declared = await self._group(name)
             selected = self._select(declared, ids)
             for stream, seqs in selected.items():
@@ -158,6 +164,7 @@ class FailedJobs:
     ) -> int:
         """See `Node.retry_failed`."""
         async with self._lock:
+            await self._wait_for_batch()
             declared = await self._group(name)
             selected = self._select(declared, ids)
             errors: list[tuple[str, PlumtreeError]] = []
@@ -168,7 +175,8 @@ class FailedJobs:
                 try:
                     if not declared.topics.find(message.topic):
                         raise ConfigError(f"its topic {message.topic!r} is no longer declared")
-                    await broadcaster.retry(message, retry_headers(message, name))
+                    if not is_for_other_group(message, name):
+                        await broadcaster.retry(message, retry_headers(message, name))
                 except (ConfigError, MessageTooLarge, NotAllowed) as error:
                     errors.append((str(message.id), error))
                     return
@@ -178,8 +186,8 @@ class FailedJobs:
                 count += 1
 
             async for batch in self._batches(selected, decrypter):
-                results = await asyncio.gather(*map(retry_one, batch), return_exceptions=True)
-                for error in filter(None, results):
+                self._batch = asyncio.gather(*map(retry_one, batch), return_exceptions=True)
+                for error in await self._wait_for_batch():
                     raise error
             await self._finish(name, "published again", count)
             if count < selected.size():

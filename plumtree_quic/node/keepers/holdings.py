@@ -7,9 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import attrs
 
-from plumtree_quic.api.dead_letters import check_room_for_retry
 from plumtree_quic.driver.driver import Driver
-from plumtree_quic.errors import OutboxFull
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
@@ -51,8 +49,9 @@ class Holdings:
     _arrivals: TopicIndex = attrs.field(factory=SeqSets)
     _timer: asyncio.TimerHandle | None = None
     _has_searched: bool = False
-    # The declared messages that were admitted since this node last built a bundle.
-    _unbundled_count: int = 0
+    # The declared messages that wait for this node's next bundle.
+    unbundled_count: int = 0
+    _last_bundled: tuple[int, int] = (0, 0)  # an epoch and a sequence number
 
     # --- startup ----------------------------------------------------------------------------------
 
@@ -130,33 +129,16 @@ class Holdings:
 
     # --- new messages -----------------------------------------------------------------------------
 
-    def admit(self, topic: str, payloads: Sequence[bytes], headers: bytes) -> None:
-        """Raise OutboxFull if declared work does not fit, or ConfigError if a retry would not."""
-        names = [name for name, each in self._directory.declared.items() if each.topics.find(topic)]
-        if not names or (outbox := self.outbox) is None:
-            return
-        if headers:
-            check_room_for_retry(headers, self._driver.node_id, max(names, key=len))
-        count = self._unbundled_count + len(payloads)
-        size = sum(map(len, payloads))
-        if not outbox.has_room(count, size):
-            self.flush()
-            self.update_outbox()
-            if not outbox.has_room(count, size):
-                stats = outbox.stats()
-                raise OutboxFull(
-                    f"the outbox has no room for group {names[0]!r}: it holds "
-                    f"{outbox.job_count:,} of {stats['outbox_max_messages']:,} messages and "
-                    f"{outbox.declared_bytes:,} of {stats['outbox_max_bytes']:,} bytes; nothing "
-                    "was sent; start replicas, retry or discard failed jobs, or raise "
-                    "storage.max_messages and storage.max_bytes"
-                )
-        self._unbundled_count = count
+    def on_queued(self, first: int, last: int) -> None:
+        """Note declared work that the publisher has numbered, and may have bundled already."""
+        if self._last_bundled != (self._driver.publisher.epoch, last):
+            self.unbundled_count += last - first + 1
 
     def _before_store(self, bundle: Bundle, origin: NodeId) -> None:
         """Write a new bundle to the outbox first, so that it is there once it counts as stored."""
         if origin == self._driver.node_id:
-            self._unbundled_count = 0
+            self.unbundled_count = 0
+            self._last_bundled = (bundle.epoch, bundle.last)
         self._put_if_on_topic(bundle, origin)
 
     def _put_if_on_topic(self, bundle: Bundle, origin: NodeId) -> None:
@@ -298,6 +280,9 @@ class Holdings:
             each
             for each in bundles
             if each.bundle.signed_at > cutoff_ms or held.covers(each.first, each.last)
+            # The store may have evicted the beginning of a large message.
+            if not each.bundle.is_chunk
+            or self.archive.has(stream, (each.bundle.chunk_range[0],) * 2)
             if not (outbox and outbox.adopted.covers(stream, each.first))
         ]
         index = self._index(bundles)
@@ -377,7 +362,7 @@ class Holdings:
                     del declared.seen[stream]
                     declared.is_changed = True
         for group in self._directory.groups:
-            for stream in list(group.ledger.dropped):
+            for stream in [key for key, seqs in group.ledger.done.items() if seqs]:
                 group.ledger.compact(stream, (archive.retained(stream), outbox.held(stream)))
 
     def close(self) -> None:

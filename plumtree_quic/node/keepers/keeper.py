@@ -23,6 +23,7 @@ from plumtree_quic.errors import ConfigError, LocalProtocolError, PlumtreeError,
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keepers import Answer, Declaration, Offer
+from plumtree_quic.node.keepers.admission import Admission
 from plumtree_quic.node.keepers.archive import Archive
 from plumtree_quic.node.keepers.courier import Courier
 from plumtree_quic.node.keepers.failed_jobs import FailedJobs
@@ -95,6 +96,7 @@ class Keeper:
             has_store=store is not None,
             wake=self.wake,
         )
+        self.admission = Admission(self._local_id, directory, self.holdings)
         self.failed_jobs = FailedJobs(directory, self.holdings, check_running, self.save_now)
         self._started_at = time.monotonic()
         self.health = KeeperHealth(
@@ -150,6 +152,8 @@ class Keeper:
         """See `Node.keep_for`."""
         self.holdings.flush()
         self.directory.declare(declaration)
+        if (loading := self._tasks.pop(None, None)) is not None:
+            loading.cancel()  # it would give messages to ledgers ahead of their declared group
         self._saved.corrupt_names.discard(declaration.name)
         self._saved.save_declared(self.directory.declared)  # before any of its messages
         self._update()

@@ -108,7 +108,8 @@ class KeeperHealth:
         is_settled = now >= self._started_at + SWEEP_INTERVAL_S and not (
             self._directory.is_greeting(declared) or any(not each.is_loaded for each in served)
         )
-        if declared.pending and is_settled and not declared.ledgers:
+        is_reported = served or any(each.pending for each in declared.ledgers)
+        if declared.pending and is_settled and not is_reported:
             yield (
                 "has no replica that matches replicas=, so messages wait in this node's outbox; "
                 "start one with durable=True"

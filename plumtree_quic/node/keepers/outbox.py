@@ -367,8 +367,10 @@ class Outbox:
                 suspect = row
                 await self._when_durable(self._last_ticket)  # it may not have been committed
             elif self.row(stream, row.first) is row:
-                self.give_up(stream, row.first)
-                self._on_corrupt(stream, row.large or (row.first, row.last))
+                span = row.large or (row.first, row.last)
+                for seq in range(span[0], span[1] + 1):
+                    self.give_up(stream, seq)
+                self._on_corrupt(stream, span)
         return ()
 
     def until_gap(

@@ -35,6 +35,7 @@ from plumtree_quic.observe.publish_stall import Bottleneck, PublishStall
 from plumtree_quic.security.policy import Policy
 
 if TYPE_CHECKING:
+    from plumtree_quic.node.keepers.admission import Admission
     from plumtree_quic.node.tracing import Spans
 
 _T = TypeVar("_T")
@@ -51,7 +52,7 @@ class Broadcaster:
     Attributes:
         join_buffer: buffers broadcasts while the node is joining.
         after_send: a test hook, awaited before a broadcast returns.
-        admit: raises OutboxFull for declared work that does not fit. None without such work.
+        admission: raises OutboxFull for declared work that does not fit. None without such work.
         reject_reason: why peers would reject this node's signatures, or "" if they would not.
         stall: tracks how long publishing has been blocked.
         publisher: set by `start`. It does not check that the node is running.
@@ -62,7 +63,7 @@ class Broadcaster:
     _spans: "Spans | None"  # None if tracing is off
     join_buffer: JoinBuffer | None = None
     after_send: Callable[[], Awaitable[None]] | None = None
-    admit: Callable[[str, Sequence[bytes], bytes], None] | None = None
+    admission: "Admission | None" = None
     reject_reason: str = ""
     stall: PublishStall = attrs.field(factory=PublishStall)
     # Validated topics that `_policy` allows this node to publish to.
@@ -127,12 +128,12 @@ class Broadcaster:
         timeout_s = None if timeout is None else check_timeout(timeout)
         packed_trace = wire.pack_trace(check_string("trace", trace)) if trace else b""
         packed_headers = wire.pack_headers(headers) if headers is not None else b""
-        if self.admit is not None:
-            self._check_sendable(self._state.driver_for_broadcast(ignores_drain), payloads, topic)
-            self.admit(topic, payloads, packed_headers)
         send = self._send if self._spans is None else self._send_traced
         if ignores_drain:
             send = partial(send, ignores_drain=True)
+        if self.admission is not None:
+            self._check_sendable(self._state.driver_for_broadcast(ignores_drain), payloads, topic)
+            send = partial(_send_admitted, self.admission, send)
         provenance = None
         if source is not None:
             self._state.driver()  # raises if the node is not running
@@ -374,6 +375,21 @@ class Broadcaster:
         with contextlib.suppress(NodeClosed):
             self._state.driver()
         raise NodeClosed(text)
+
+
+async def _send_admitted(
+    admission: "Admission",
+    send: Callable[..., Awaitable[Receipt]],
+    payloads: Sequence[bytes],
+    topic: str,
+    trace_context: bytes,
+    headers: bytes,
+    timeout_s: float | None,
+    on_sequenced: OnSequenced | None,
+    provenance: Provenance | None,
+) -> Receipt:
+    with admission.reserve(topic, payloads, headers, on_sequenced) as on_queued:
+        return await send(payloads, topic, trace_context, headers, timeout_s, on_queued, provenance)
 
 
 def _needs_chunks(driver: Driver, size: int, topic: str) -> bool:

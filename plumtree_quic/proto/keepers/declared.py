@@ -82,7 +82,8 @@ class DeclaredGroup:
         """The group may have handled some of these before they were declared."""
         for ledger in self.ledgers:
             if ledger.topics.find(topic):
-                dropped = ledger.dropped.inside(stream, ranges)
+                # One that was seen before may have been retried or discarded.
+                dropped = ledger.dropped.inside(stream, self.seen.missing(stream, ranges))
                 self.pending.remove(stream, dropped)
                 self.failed.add(stream, dropped)
                 ranges = ledger.done.missing(stream, ranges)

@@ -204,10 +204,11 @@ class Ledger:
                 sets.remove(stream, expired)
 
     def compact(self, stream: Process, retained: Sequence[Intervals]) -> None:
-        """Bound `dropped` while an old row in the outbox keeps `trim` from doing so."""
-        if len(self.dropped[stream]) <= MAX_RANGES + 2 * sum(each.size for each in retained):
+        """Bound the sets while an old row in the outbox keeps `trim` from doing so."""
+        range_count = len(self.done[stream]) + len(self.dropped.get(stream, ()))
+        if range_count <= MAX_RANGES + 3 * sum(each.size for each in retained):
             return
-        gone = [(1, self.dropped[stream].highest)]
+        gone = [(1, self.done[stream].highest)]
         for seqs in retained:
             gone = [part for each in gone for part in seqs.missing(*each)]
         self.done.remove(stream, gone)

@@ -20,7 +20,15 @@ from plumtree_quic.sim.keys import SimCertificateCache
 from plumtree_quic.testing import cluster
 from tests.node.keepers.test_keepers import private, stop  # noqa: F401
 from tests.rigs import inside
-from tests.rigs.durable import Shop, StoreWithoutOutbox, kept, number_of, problems, refusal
+from tests.rigs.durable import (
+    Shop,
+    StoreWithoutOutbox,
+    kept,
+    number_of,
+    problems,
+    refusal,
+    stream_of,
+)
 from tests.rigs.effects import shows_effect_of
 from tests.rigs.private import policy_text, quiet_config, virtual
 from tests.rigs.workers import Worker
@@ -535,3 +543,151 @@ async def test_day_old_job_with_an_expired_certificate_has_failed(age_s, is_fail
         await web.retry_failed("g")
         await asyncio.sleep(2)
         assert (shop.missing, shop.repeats, +shop.losses, problems(web)) == ([], 0, {}, "")
+
+
+@pytest.mark.parametrize("steps", range(6))
+@virtual
+async def test_topic_that_is_declared_while_the_ledgers_load_keeps_its_work(steps):
+    async with cluster(0, config=quiet_config()) as net:
+        shop, store = Shop(net), MemoryStore()
+        await declare(shop, store=store)
+        await shop.add(1, topic=["orders", "refunds"])
+        await shop.stop()
+        await shop.publish(3, topic="refunds", interval_s=1)
+        net.crash(shop.web)
+        async with shop.node("web", store=store) as web:
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            web.keep_for("g", topics=["orders", "refunds"], replicas="/node/billing")
+            await shop.add(1, topic=["orders", "refunds"])
+            await asyncio.sleep(20)
+            assert shop.missing == []
+
+
+@virtual
+async def test_retry_that_has_failed_in_another_group_does_not_run_there():
+    async with cluster(0) as net:
+        shop, shipping = Shop(net), Shop(net, group="shipping")
+        web = await declare(shop)
+        web.keep_for("shipping", topics="orders", replicas="/node/shipping")
+        fail_on(shop, broken := {0})
+        await shop.add(1)
+        await shipping.add(1, "shipping")
+        await shop.publish(1, interval_s=3)
+        await shipping.stop()
+        broken.clear()
+        await web.retry_failed("g")
+        await asyncio.sleep(3)
+        declared = web._lifecycle.parts.discovery.keeper.directory.declared["shipping"]
+        declared.finish(stream_of(web), [(2, 2)], [(2, 2)])  # as when its certificate expires
+        await shipping.add(1, "shipping")
+        assert await web.retry_failed("shipping") == 1
+        await asyncio.sleep(3)
+        assert (shop.calls, shipping.calls, await web.failed("shipping")) == ([0], [0], [])
+
+
+@virtual
+async def test_canceled_retry_does_not_leave_a_job_both_published_and_listed():
+    async with cluster(0, config=quiet_config(max_message_size=1 << 20)) as net:
+        shop = Shop(net)
+        web = await declare(shop)
+        fail_on(shop, broken := {0})
+        await shop.add(1)
+        await shop.publish(1, padding=900_000, interval_s=3)
+        broken.clear()
+        retry = asyncio.create_task(web.retry_failed("g"))
+        while not inside.publisher(web).is_sending_large:
+            await asyncio.sleep(0)
+        retry.cancel()
+        assert await web.retry_failed("g") == 0
+        await asyncio.sleep(3)
+        assert shop.calls == [0]
+
+
+@virtual
+async def test_waiting_broadcasts_reserve_room_until_they_are_sent_or_canceled():
+    async with cluster(1, config=quiet_config(max_message_size=1 << 20)) as net:
+        shop = Shop(net)
+        web = await declare(shop, store=MemoryStore(bytes_max=3_000_000))
+        for is_canceled in (True, False):
+            calls = [
+                asyncio.create_task(web.broadcast(bytes(500_000), "orders")) for _ in range(20)
+            ]
+            await asyncio.sleep(0)
+            for call in calls if is_canceled else ():
+                call.cancel()
+            results = await asyncio.gather(*calls, return_exceptions=True)
+            await asyncio.sleep(2)
+        assert 13 <= sum(isinstance(each, OutboxFull) for each in results) <= 16
+
+
+@virtual
+async def test_large_job_that_has_lost_a_chunk_is_reported_and_removed():
+    async with cluster(0, config=quiet_config(max_message_size=1 << 20)) as net:
+        shop, store = Shop(net), MemoryStore(retention_s=1)
+        web = await declare(shop, store=store)
+        await shop.add(1)
+        await shop.stop()
+        receipt = await shop.publish(1, padding=300_000, interval_s=60)
+        store.forget_outbox_rows(stream_of(web), [(receipt.id.seq + 1,) * 2])
+        await shop.add(1)
+        await asyncio.sleep(30)
+        assert (lost(shop), problems(web)) == ({"kept_expired": 1}, "")
+        assert outbox_of(store) == (0, ["declared"])
+
+
+@virtual
+async def test_late_declaration_omits_a_partly_evicted_message():
+    async with cluster(0, config=quiet_config(max_message_size=1 << 20)) as net:
+        shop = Shop(net)
+        web = await shop.open(store=MemoryStore(bytes_max=1_000_000))
+        await shop.publish(4, padding=300_000, interval_s=15)
+        web.keep_for("g", topics="orders", replicas="/node/billing")
+        await shop.add(1)
+        await asyncio.sleep(30)
+        assert (shop.missing, kept(web).pending, problems(web)) == ([0], 0, "")
+
+
+@virtual
+async def test_retried_job_is_not_listed_again_when_its_topic_is_declared_again():
+    async with cluster(0) as net:
+        shop, store = Shop(net), MemoryStore()
+        web = await declare(shop, store=store)
+        fail_on(shop, broken := {0})
+        await shop.add(1)
+        await shop.publish(1, interval_s=3)
+        broken.clear()
+        await web.retry_failed("g")
+        for topics in ("other", "orders"):
+            await asyncio.sleep(3)
+            await stop(web)
+            web = await declare(shop, store=store, topics=topics)
+        assert await web.failed("g") == []
+
+
+@virtual
+async def test_work_on_a_topic_without_a_ledger_degrades_health():
+    async with cluster(0) as net:
+        shop = Shop(net)
+        web = await declare(shop, topics=["orders", "refunds"])
+        await shop.add(1)
+        await shop.stop()
+        await shop.publish(2, topic="refunds", interval_s=5)
+        assert "has no replica" in problems(web)
+
+
+@virtual
+async def test_old_declared_job_does_not_let_other_ledgers_grow():
+    async with cluster(0, config=quiet_config()) as net:
+        shop = Shop(net)
+        web = await declare(shop, store=MemoryStore(messages_max=50))
+        async with Worker(net.node("other"), "mail", group="mail", durable=True).node:
+            await asyncio.sleep(5)
+        await shop.publish(1, interval_s=1)
+        for number in range(1_500):
+            await web.broadcast(b"", "mail")
+            await web.broadcast(b"", "other")
+            await asyncio.sleep(0.5 * (number % 20 == 0))
+        await asyncio.sleep(60)
+        (group,) = web._lifecycle.parts.discovery.keeper.directory.named("mail")
+        assert len(group.ledger.done[stream_of(web)]) < 800
