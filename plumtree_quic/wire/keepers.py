@@ -76,7 +76,7 @@ def pack_answer(answer: Answer) -> bytes:
         answer.awaits_confirmation,
         [(*stream, *rest) for stream, *rest in answer.progress],
         groups.pack_marks(answer.announced),
-        [] if answer.shape is None else [_pack_shape(answer.shape)],
+        [] if answer.shape is None else [pack_shape(answer.shape)],
     )
     return values.pack(fields)
 
@@ -92,7 +92,7 @@ def read_answer(data: bytes) -> Answer:
         awaits_confirmation=read_flag(fields[4]),
         progress=tuple(map(_read_progress, read_rows(fields[5], keepers.MAX_QUESTIONS, 7))),
         announced=groups.read_marks(read_array(fields[6], keepers.MAX_ANNOUNCED)),
-        shape=next(map(_read_shape, read_rows(fields[7], 1, 3)), None),
+        shape=next(map(read_shape, read_rows(fields[7], 1, 3)), None),
     )
 
 
@@ -134,7 +134,7 @@ def pack_ledger(saved: SavedLedger, sets: Sequence[Mapping[Process, Intervals]] 
     fields = (
         saved.handler,
         str(saved.identity),
-        [_pack_shape(saved.shape)],
+        [pack_shape(saved.shape)],
         groups.pack_set(saved.done),
         groups.pack_set(saved.pending),
         saved.unlisted_count,
@@ -148,7 +148,7 @@ def pack_ledger(saved: SavedLedger, sets: Sequence[Mapping[Process, Intervals]] 
 def read_ledger(data: bytes) -> SavedLedger:
     """Decode a ledger."""
     fields = values.unpack_array(data, 8)
-    shape = next(map(_read_shape, read_rows(fields[2], 1, 3)), None)
+    shape = next(map(read_shape, read_rows(fields[2], 1, 3)), None)
     if shape is None:
         raise WireError("a ledger has no shape")
     handler = values.read_text(fields[0], MAX_HANDLER_NAME_BYTES)
@@ -221,12 +221,14 @@ def _read_progress(row: tuple[Any, ...]) -> Progress:
     return progress
 
 
-def _pack_shape(shape: Shape) -> tuple[object, ...]:
+def pack_shape(shape: Shape) -> tuple[object, ...]:
+    """Return the fields of a shape."""
     fields = (pack_topics(shape.topics), list(map(str, shape.replicas)), shape.is_named)
     return (*fields, list(map(str, shape.keepers))) if shape.keepers else fields
 
 
-def _read_shape(row: tuple[Any, ...]) -> Shape:
+def read_shape(row: tuple[Any, ...]) -> Shape:
+    """Read the fields of a shape."""
     topics = read_topics(row[0])
     replicas = read_patterns(row[1])
     named = read_patterns(row[3]) if len(row) > 3 else ()

@@ -1,7 +1,8 @@
 """Finds queue groups in the member list, and starts the keeper once a durable one needs it.
 
 A node keeps messages from its first publication on. One with a store does so from the start,
-because a group may name it in `keepers`. Without durable groups, none of that code is loaded.
+because a group may name it in `keepers`. Groups without replicas are known from their notices.
+Without durable groups, none of that code is loaded.
 """
 
 from __future__ import annotations
@@ -10,7 +11,10 @@ import asyncio
 import contextlib
 import logging
 import re
+import time
 from collections.abc import Callable, Collection, Mapping
+from importlib import import_module
+from math import inf
 from typing import TYPE_CHECKING
 
 import attrs
@@ -20,20 +24,24 @@ from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.driver.streams import Streams
 from plumtree_quic.errors import ConfigError
+from plumtree_quic.ids import NodeId
+from plumtree_quic.messages.notices import NOTICE_HANDLER
 from plumtree_quic.node.keepers.adoption import Adoption
 from plumtree_quic.node.rpc.builtins import Builtin
 from plumtree_quic.node.rpc.handlers import Handlers
 from plumtree_quic.node.rpc.requests import Requests
 from plumtree_quic.node.state import NodeState
+from plumtree_quic.node.supervisor import SupervisedTask
 
 if TYPE_CHECKING:
-    from plumtree_quic.messages.keepers import Declaration
+    from plumtree_quic.messages.keepers import Declaration, Shape
     from plumtree_quic.node.keepers.acceptance import Acceptance
     from plumtree_quic.node.keepers.admission import Admission
     from plumtree_quic.node.keepers.failed_jobs import FailedJobs
     from plumtree_quic.node.keepers.keeper import Keeper
+    from plumtree_quic.node.keepers.notices import Notices
     from plumtree_quic.node.siblings import Siblings
-    from plumtree_quic.proto.keepers.directory import Advertisers
+    from plumtree_quic.proto.keepers.directory import Advertisers, Candidate
     from plumtree_quic.store.outbox import OutboxContents
 
 logger = logging.getLogger("plumtree_quic")
@@ -43,6 +51,8 @@ _HANDLER = re.compile(rf"(?P<kind>group|keep):(?P<name>{GROUP_NAME.pattern}):[0-
 # Collects the membership events of a burst.
 SCAN_DELAY_S = 0.05
 MAX_DESERTED = 256
+# A replica that has crashed can stay in the member list for this long.
+FAILURE_DETECTION_S = 30.0
 _PLAIN_DESERTED = (
     "group %r has lost its last replica, so it misses any messages that this node publishes on its "
     "topics; to keep them, use durable=True and a store"
@@ -52,6 +62,12 @@ _DURABLE_DESERTED = (
     "cannot report messages that expire before one returns; start a replica"
 )
 LOSS_REASONS = ("expired", "dropped", "abandoned")
+
+
+def preload_keeper() -> None:
+    """Import the code for durable groups, so that a node that needs it starts without blocking."""
+    import_module("plumtree_quic.node.keepers.keeper")
+    import_module("plumtree_quic.node.keepers.notices")
 
 
 @attrs.define(eq=False, repr=False)
@@ -75,13 +91,18 @@ class Discovery:
     keeper: Keeper | None = None
     adoption: Adoption | None = None
     has_published: bool = False
+    _first_published_at: float = -inf
+    _notices: Notices | None = None
     # For each group whose replicas have all left or failed, the warning to log, or "" once it was.
     _deserted: dict[str, str] = attrs.field(factory=dict)
     _is_admitting: bool = False
     _timer: asyncio.TimerHandle | None = None
 
     def start(self, declarations: Collection[Declaration]) -> None:
-        """Resume the ledgers from before a restart, and declare these groups."""
+        """Resume the ledgers and notices from before a restart, and declare these groups."""
+        self._handlers.add_unadvertised(NOTICE_HANDLER, Builtin(lambda _: True, self._on_notice))
+        if self._contents:
+            self._start_notices().restore(self._contents.values)
         if self._ledgers or self._contents:
             self._start_keeper()
             self._begin_admission()
@@ -144,9 +165,34 @@ class Discovery:
             self.keeper.on_published()
         return self.keeper
 
+    def _start_notices(self) -> Notices:
+        from plumtree_quic.node.keepers.notices import Notices
+
+        if self._notices is None:
+            self._notices = Notices(self._driver, self._requests, self._state.store)
+            self._state.tasks.append(SupervisedTask("group notices", self._notices.run))
+        return self._notices
+
+    def _on_notice(self, sender: NodeId, payload: bytes) -> bytes | None:
+        if not self._state.is_live():
+            return None
+        self._scan_soon(SCAN_DELAY_S)
+        return self._start_notices().on_notice(sender, payload)
+
+    def add_group(self, handler: str, shape: Shape) -> None:
+        """Note that this node is a replica of a durable group."""
+        self._start_notices().add_group(handler, shape)
+        self._scan_soon(0.0)
+
+    def on_join_progress(self) -> None:
+        """Send the notices to a peer that has just connected."""
+        if self._notices is not None:
+            self._notices.wake()
+
     def on_published(self) -> None:
         """Note this node's first broadcast."""
         self.has_published = True
+        self._first_published_at = time.monotonic()
         if self.keeper is not None:
             self.keeper.on_published()
         self._scan_soon(0.0)
@@ -180,13 +226,30 @@ class Discovery:
                 if member.is_live and is_durable:
                     process = (member.key, member.record.epoch)
                     advertisers.setdefault(match[0], {})[process] = member.node_id
-        if self.keeper or (advertisers and self._may_keep):
+        remembered: dict[Candidate, Shape] = {}
+        if self._notices is not None:
+            self._notices.scan()
+            live |= self._notices.names()
+            remembered = self._remembered(self._notices)
+        if self.keeper or ((advertisers or remembered) and self._may_keep):
             keeper = self._start_keeper()
+            keeper.directory.remembered = remembered
             keeper.set_advertisers(advertisers)
             live.update(group.ledger.name for group in keeper.directory.groups)
             live.update(keeper.directory.declared)
         if gone or self._deserted:
             self._warn(live, gone)
+
+    def _remembered(self, notices: Notices) -> dict[Candidate, Shape]:
+        is_stopping = self._state.has_stopped_work
+        if is_stopping and time.monotonic() - self._first_published_at < FAILURE_DETECTION_S:
+            # A short-lived publisher cannot wait to see whether the listed replicas have crashed.
+            return notices.to_keep(includes_live=True)
+        if self._driver.member_sync.is_pending:
+            # Until the member list has arrived, every group seems to have no replica.
+            self._scan_soon(SCAN_DELAY_S)
+            return {}
+        return notices.to_keep(includes_live=False)
 
     @property
     def _may_keep(self) -> bool:
@@ -203,7 +266,9 @@ class Discovery:
 
     def tick(self) -> None:
         """Scan again, because no event reports that a member has added a group."""
-        if self._may_keep:
+        if self._notices is not None:
+            self._notices.tick()
+        if self._may_keep or (self._notices is not None and self._notices.is_replica):
             self.scan()
         if self.keeper is not None:
             self.keeper.tick()
@@ -220,6 +285,8 @@ class Discovery:
         keeper = self._start_keeper()
         self.scan()
         lost_count = keeper.forget(name)
+        if self._notices is not None:
+            self._notices.retire(name)
         self._deserted[name] = ""
         logger.warning(
             "group %r was retired; giving up %d messages that it has not handled",

@@ -242,6 +242,7 @@ class Keeper:
             raise LocalProtocolError(f"group {name!r} still has replicas; stop them first")
         lost_count = sum(directory.remove(each) for each in groups if not each.replicas)
         lost_count += directory.remove_declared(name)
+        directory.remembered = {}  # until the next scan, which omits this group
         self._saved.corrupt_names.discard(name)
         self._on_group_removed()
         self._update()
@@ -375,6 +376,8 @@ class Keeper:
     def is_handing_over(self) -> bool:
         """Whether replicas or keepers may yet take over pending messages. This asks them."""
         self.holdings.flush()
+        if not self.holdings.is_loaded:
+            return True  # it is not known yet what is pending
         now = time.monotonic()
         # A replica that is stopping too relies on this node to report what it holds.
         self._stopping_since = min(self._stopping_since, now)

@@ -37,6 +37,7 @@ class Directory:
         lost: the losses of all ledgers, by reason.
         unknown: the candidates that have no ledger because they have yet to describe their group.
         refused: those that have none because of the limits.
+        remembered: the groups that get a ledger without a greeting; see notice_table.py.
         to_greet: the replicas that must be asked for their shape, by candidate.
     """
 
@@ -47,10 +48,14 @@ class Directory:
     advertisers: Advertisers = attrs.field(factory=dict)
     unknown: set[Candidate] = attrs.field(factory=set)
     refused: set[Candidate] = attrs.field(factory=set)
+    remembered: dict[Candidate, Shape] = attrs.field(factory=dict)
     to_greet: dict[Candidate, dict[Process, NodeId]] = attrs.field(factory=dict)
     _greeted: dict[tuple[Candidate, Process], Shape] = attrs.field(factory=dict)
     # Replicas differ during a rolling update. The newest live one speaks for its identity.
     _shapes: dict[Candidate, Shape] = attrs.field(factory=dict)
+    # The groups that were opened from `remembered` and have had no replica since, so they yield to
+    # a newer notice.
+    _unconfirmed: set[KeptGroup] = attrs.field(factory=set)
 
     def named(self, name: str) -> list[KeptGroup]:
         """Return the groups with this name. They differ in their topics or identities."""
@@ -102,6 +107,7 @@ class Directory:
             for process, member in members.items():
                 live[handler, member.identity][process] = member
         self._update_shapes(live)
+        self._unconfirmed &= {each for each in self.groups if not each.replicas}
         for group in list(self.groups):
             self._refresh(group, live)
         self._add_ledgers(live, now)
@@ -155,7 +161,8 @@ class Directory:
         declared = self._declared_for(ledger.name, identity)
         if declared is not self._declared_for(ledger.name, ledger.identity):
             return False
-        return ledger.believes(identity, self._shapes.get((ledger.handler, identity)))
+        key = (ledger.handler, identity)
+        return ledger.believes(identity, self._shapes.get(key) or self.remembered.get(key))
 
     def _replicas(self, group: KeptGroup) -> dict[Process, NodeId]:
         members = self.advertisers.get(group.ledger.handler, {})
@@ -172,7 +179,8 @@ class Directory:
             if any((each.ledger.handler, each.ledger.identity) == key for each in self.groups):
                 self.groups.remove(group)
                 return
-        shape = self._shapes.get(key, ledger.shape)
+        newer = self.remembered.get(key) if group in self._unconfirmed else None
+        shape = self._shapes.get(key) or newer or ledger.shape
         if (key[1], shape) != (ledger.identity, ledger.shape):
             ledger.is_loaded &= shape.is_named <= ledger.shape.is_named
             ledger.identity = key[1]
@@ -183,7 +191,9 @@ class Directory:
         counts = Counter(group.ledger.identity for group in self.groups)
         self.unknown = set()
         self.refused = set()
-        for key in sorted(live, key=lambda key: (key not in self._shapes, key)):
+        shapes = self.remembered | self._shapes
+        candidates = sorted(live, key=lambda key: (key not in shapes, key))
+        for key in candidates + sorted(self.remembered.keys() - live.keys()):
             handler, identity = key
             ledgers = (each.ledger for each in self.groups if each.ledger.handler == handler)
             if any(self._believes(each, identity) for each in ledgers):
@@ -194,9 +204,11 @@ class Directory:
             is_full = len(self.groups) >= MAX_LEDGERS * (2 if is_declared else 1)
             if counts[identity] > MAX_LEDGERS_PER_IDENTITY or is_full:
                 self.refused.add(key)
-            elif key in self._shapes:
-                ledger = Ledger(handler, identity, self._shapes[key], self.lost)
+            elif key in shapes:
+                ledger = Ledger(handler, identity, shapes[key], self.lost)
                 self.groups.append(KeptGroup(ledger, self._local_key, now))
+                if key not in live:
+                    self._unconfirmed.add(self.groups[-1])
             else:
                 self.unknown.add(key)
 
@@ -208,10 +220,19 @@ class Directory:
         served = {each.ledger for each in self.groups if each.replicas and each.ledger.is_loaded}
         for group in [each for each in self.groups if not each.replicas]:
             is_replaced = not served.isdisjoint(group.ledger.versions)
+            if group in self._unconfirmed and not self._is_remembered(group.ledger):
+                versions = group.ledger.versions
+                is_replaced |= any(self._is_remembered(each) for each in versions if each.is_loaded)
             # Its marks are needed for as long as declared work waits.
             is_owed = group.ledger.declared is not None and bool(group.ledger.declared.pending)
             if is_replaced or (now - group.seen_at > MAX_BACKLOG_AGE_S and not is_owed):
                 yield group, self.remove(group)
+
+    def _is_remembered(self, ledger: Ledger) -> bool:
+        return any(
+            handler == ledger.handler and ledger.believes(identity, shape)
+            for (handler, identity), shape in self.remembered.items()
+        )
 
     def remove(self, group: KeptGroup) -> int:
         """Delete a ledger. Count and return the pending messages that no other version has."""

@@ -57,7 +57,8 @@ def skip_time(seconds):
 
 def outbox_of(store):
     contents = store._outbox.contents()
-    return len(contents.rows), sorted(name.split()[0] for name in contents.values)
+    kinds = sorted(name.split()[0] for name in contents.values)
+    return len(contents.rows), [kind for kind in kinds if kind != "notice"]
 
 
 def lost(shop):

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from plumtree_quic import MemoryStore, PlumtreeConfig
+from plumtree_quic.node.keepers.notices import Notices
 from plumtree_quic.testing import cluster
 from tests.rigs.durable import Shop, logged, problems, refusal
 from tests.rigs.private import virtual
@@ -67,7 +68,10 @@ async def test_accepted_by_waits_for_an_evicted_message_that_a_replica_holds():
 
 @pytest.mark.parametrize("durable", [True, False])
 @virtual
-async def test_first_publication_in_an_outage_warns_according_to_the_kind_of_group(durable, caplog):
+async def test_first_publication_in_an_outage_warns_according_to_the_kind_of_group(
+    durable, caplog, monkeypatch
+):
+    monkeypatch.setattr(Notices, "add_group", lambda *_: None)  # like the replicas of 0.4.0
     async with cluster(1) as net:
         shop = Shop(net, durable=durable)
         await shop.open(store=None)

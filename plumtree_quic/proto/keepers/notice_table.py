@@ -1,0 +1,198 @@
+"""The notices that a node holds, from which it learns of durable groups that have no replica.
+
+A replica signs a description of its group, and members pass it on. They cannot alter or prolong it,
+so it says no more than its signer could by advertising the group. The rules:
+
+1. The newest description of a group replaces the others. Identities count as one group only if they
+   would share a ledger.
+2. A notice expires a day after it was signed. Live replicas sign a new one every hour.
+3. A description is obsolete once the group's only live replicas are unable to replace it, because
+   they are not durable or run an older release.
+4. A retirement hides a description from the identity that signed the retirement. If that is the
+   group's own identity, it hides the description from everyone.
+
+Times are Unix milliseconds. Callers verify the signatures.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+import attrs
+
+from plumtree_quic.ids import NodeId
+from plumtree_quic.messages.keepers import Shape
+from plumtree_quic.messages.notices import Notice
+from plumtree_quic.proto.groups.forwarder import MAX_BACKLOG_AGE_S
+from plumtree_quic.proto.keepers.directory import MAX_LEDGERS, MAX_LEDGERS_PER_IDENTITY, Candidate
+from plumtree_quic.proto.keepers.ledger import admits
+
+# Less than a ledger lasts without replicas, even if the signer's clock is a minute ahead. Otherwise
+# a notice could reopen a ledger that has just expired.
+LIFETIME_MS = int(1000 * MAX_BACKLOG_AGE_S) - 120_000
+REFRESH_INTERVAL_MS = 3_600_000
+# Spreads the replicas' deadlines, so that the first to sign relieves the others.
+REFRESH_JITTER_MS = 60_000
+# Replicas that cannot see each other must not replace each other's descriptions without a pause.
+MIN_SIGNING_INTERVAL_MS = 5_000
+# A new description can arrive before the member record that advertises its group.
+RECORD_DELAY_MS = 5_000
+
+
+class LiveReplica(NamedTuple):
+    """A live member of a queue group. `handler` is its `keep:` handler, or "" if it has none."""
+
+    node_id: NodeId
+    epoch: int
+    handler: str
+    signs_notices: bool
+
+
+@attrs.define(eq=False)
+class _Entry:
+    notice: Notice
+    settled_at: int
+    is_obsolete: bool = False
+
+
+@attrs.define(eq=False, repr=False)
+class NoticeTable:
+    """Holds as many descriptions as a keeper has ledgers, and as many retirements."""
+
+    _local_id: NodeId
+    _entries: dict[bytes, _Entry] = attrs.field(factory=dict)
+    _replicas: Mapping[str, Sequence[LiveReplica]] = attrs.field(factory=dict)
+
+    # --- notices ----------------------------------------------------------------------------------
+
+    def is_news(self, notice: Notice, now: int) -> bool:
+        """Whether a notice is neither known, expired nor replaced."""
+        if notice.digest in self._entries or now - notice.signed_at > LIFETIME_MS:
+            return False
+        return all(_order(each) < _order(notice) for each in self._versions_of(notice))
+
+    def add(self, notice: Notice, now: int) -> None:
+        """Add a notice, unless it is no news."""
+        if not self.is_news(notice, now):
+            return
+        for each in self._versions_of(notice):
+            del self._entries[each.digest]
+        self._entries[notice.digest] = _Entry(notice, min(now, notice.signed_at) + RECORD_DELAY_MS)
+        self._evict(is_retirement=notice.shape is None)
+
+    def _versions_of(self, notice: Notice) -> list[Notice]:
+        notices = (each.notice for each in self._entries.values())
+        return [each for each in notices if _describe_one_group(each, notice)]
+
+    def _evict(self, *, is_retirement: bool) -> None:
+        """Evict from the identity that has the most, so that it cannot crowd out the others."""
+        by_identity: defaultdict[NodeId, list[Notice]] = defaultdict(list)
+        for entry in self._entries.values():
+            if (entry.notice.shape is None) == is_retirement:
+                by_identity[entry.notice.signer.identity].append(entry.notice)
+        most = max(by_identity.values(), key=len)
+        total = sum(map(len, by_identity.values()))
+        if total > MAX_LEDGERS or (len(most) > MAX_LEDGERS_PER_IDENTITY and not is_retirement):
+            del self._entries[min(most, key=_order).digest]
+
+    def expire(self, now: int) -> None:
+        """Remove the notices that are too old."""
+        for digest, entry in list(self._entries.items()):
+            if now - entry.notice.signed_at > LIFETIME_MS:
+                del self._entries[digest]
+
+    def current(self) -> list[Notice]:
+        """Return the notices to pass on. Retirements come before what they hide."""
+        notices = (each.notice for each in self._entries.values() if not each.is_obsolete)
+        return sorted(notices, key=lambda each: each.shape is not None)
+
+    # --- replicas ---------------------------------------------------------------------------------
+
+    def set_replicas(self, replicas: Mapping[str, Sequence[LiveReplica]]) -> None:
+        """Set the live replicas of all queue groups, by name."""
+        self._replicas = replicas
+        for entry in self._entries.values():
+            if live := self._replicas_of(entry.notice):
+                handler = entry.notice.handler
+                entry.is_obsolete = not any(
+                    each.signs_notices or each.handler == handler for each in live
+                )
+
+    def _replicas_of(self, notice: Notice) -> list[LiveReplica]:
+        named = self._replicas.get(notice.name, ())
+        return [each for each in named if _admits_member(notice, each.node_id)]
+
+    def renewal_time(self, own: Notice, now: int) -> int | None:
+        """Return the timestamp for this replica's next description, or None if none is due."""
+        if 0 <= now - own.signed_at < MIN_SIGNING_INTERVAL_MS:
+            return None
+        newest = max([own, *self._versions_of(own)], key=_order)
+        is_old = now - newest.signed_at > REFRESH_INTERVAL_MS - own.epoch % REFRESH_JITTER_MS
+        # A signer that has gone may have been a canary with other topics, or have been revoked.
+        is_outdated = _claims(newest) != _claims(own) and not any(
+            (each.node_id, each.epoch) == (newest.signer, newest.epoch)
+            for each in self._replicas_of(newest)
+        )
+        return max(now, newest.signed_at + 1) if is_old or is_outdated else None
+
+    # --- keepers ----------------------------------------------------------------------------------
+
+    def described(self) -> Iterator[Notice]:
+        """Yield the descriptions that apply to this node."""
+        notices = self.current()
+        retired = {(each.retires, each.signer.identity) for each in notices}
+        for notice in notices:
+            trusted = (self._local_id.identity, notice.signer.identity)
+            if notice.shape and retired.isdisjoint((notice.digest, each) for each in trusted):
+                yield notice
+
+    def to_keep(self, now: int, *, includes_live: bool = False) -> dict[Candidate, Shape]:
+        """Return the groups without replicas, as they would describe themselves to this node.
+
+        `includes_live` adds those whose replicas are still listed as members.
+        """
+        groups = {}
+        for notice in self.described():
+            assert notice.shape is not None
+            handlers = {each.handler for each in self._replicas_of(notice)}
+            if includes_live:
+                is_wanted = not handlers or notice.handler in handlers
+            else:
+                is_wanted = not handlers and now >= self._entries[notice.digest].settled_at
+            if is_wanted:
+                is_named = admits(notice.shape.keepers, self._local_id.identity)
+                key = (notice.handler, notice.signer.identity)
+                groups[key] = attrs.evolve(notice.shape, is_named=is_named)
+        return groups
+
+    def to_retire(self, name: str) -> list[Notice]:
+        """Return the descriptions that `forget_group` must retire: those without live replicas."""
+        return [
+            notice
+            for notice in self.described()
+            if notice.name == name
+            and all(each.handler != notice.handler for each in self._replicas_of(notice))
+        ]
+
+
+def _order(notice: Notice) -> tuple[int, bytes]:
+    return notice.signed_at, notice.digest
+
+
+def _claims(notice: Notice) -> tuple[object, ...]:
+    return notice.handler, notice.shape, notice.key_id
+
+
+def _admits_member(notice: Notice, member: NodeId) -> bool:
+    if notice.shape is None:
+        return False
+    identity = member.identity
+    return identity == notice.signer.identity or admits(notice.shape.replicas, identity)
+
+
+def _describe_one_group(one: Notice, other: Notice) -> bool:
+    return (
+        one.name == other.name
+        and _admits_member(one, other.signer)
+        and _admits_member(other, one.signer)
+    )
