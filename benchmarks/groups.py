@@ -74,13 +74,22 @@ SYSTEMS = {
     "plumtree-durable": attrs.evolve(
         with_options(STORED, durable=True), title=f"{TURBO.title}, SQLite store, durable group"
     ),
+    "plumtree-declared": attrs.evolve(
+        with_options(STORED, durable=True, declared=True),
+        title=f"{TURBO.title}, SQLite store, declared group",
+    ),
     "jetstream": attrs.evolve(JETSTREAM, title=f"{JETSTREAM.title}, pull consumer"),
     "jetstream-push": attrs.evolve(
         with_options(JETSTREAM, push=True), title=f"{JETSTREAM.title}, push consumer"
     ),
 }
-DEFAULT_SYSTEMS = "plumtree-turbo,nats,plumtree-stored,plumtree-durable,jetstream,jetstream-push"
-RIVALS = {"plumtree-durable": ("plumtree-stored", "jetstream", "jetstream-push")}
+DEFAULT_SYSTEMS = (
+    "plumtree-turbo,nats,plumtree-stored,plumtree-durable,plumtree-declared,"
+    "jetstream,jetstream-push"
+)
+RIVALS = dict.fromkeys(
+    ("plumtree-durable", "plumtree-declared"), ("plumtree-stored", "jetstream", "jetstream-push")
+)
 
 
 def configure(system: System, options: argparse.Namespace) -> System:

@@ -13,6 +13,12 @@ from benchmarks.compare.run import SATURATED, Result, System, Turns, median
 # Appended to the name of a system that runs the checkout given by `--baseline`.
 BASE = "@base"
 TITLES = {"cpu_us": "CPU, µs", "p50_us": "p50, µs", "p99_us": "p99, µs"}
+# A checkout supports an option if it has this module.
+MODULE_BY_OPTION = {
+    "batch": "api/batches.py",
+    "durable": "node/keepers/keeper.py",
+    "declared": "node/keepers/outbox.py",
+}
 
 Rivals = dict[str, tuple[str, ...]]
 """Further systems to compare a system with, by its name."""
@@ -55,14 +61,21 @@ def add_options(parser: argparse.ArgumentParser, against: str, repeats: int) -> 
     add("--json", metavar="FILE", type=Path, help="write medians, ratios and every turn")
 
 
+def can_run(baseline: Path, system: System) -> bool:
+    """Older checkouts cannot read in batches, and have no durable or declared groups."""
+    return all(
+        (baseline / "plumtree_quic" / module).exists()
+        for option, module in MODULE_BY_OPTION.items()
+        if system.options.get(option)
+    )
+
+
 def select(known: dict[str, System], options: argparse.Namespace) -> dict[str, System]:
     """Return the chosen systems, each followed by its baseline so that their turns are adjacent."""
     systems = {}
     for name in options.systems:
         systems[name] = system = known[name]
-        # Older checkouts cannot read in batches, and have no durable groups.
-        is_recent = any(map(system.options.get, ("batch", "durable")))
-        if options.baseline and system.module == "plumtree" and not is_recent:
+        if options.baseline and system.module == "plumtree" and can_run(options.baseline, system):
             title = f"{system.title}, from {options.baseline}"
             systems[name + BASE] = attrs.evolve(system, title=title, checkout=options.baseline)
     for name, system in systems.items():

@@ -47,6 +47,8 @@ class Member:
             extras["store"] = plumtree_quic.SqliteStore(path, **options["store_options"])
         self._node = Node(QuicConfig(*files), config, listen="127.0.0.1:0", policy=policy, **extras)
         self._on_message = on_message if role == "reader" else None
+        if role == "publisher" and options.get("declared"):
+            self._node.keep_for("workers", topics="**", replicas="/node/replica*")
         if role == "worker":
 
             @self._node.handler("return")
