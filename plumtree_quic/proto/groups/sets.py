@@ -47,21 +47,23 @@ class SeqSets(defaultdict[_K, Intervals]):
         return [part for each in ranges for part in seqs.missing(*each)] if seqs else list(ranges)
 
     def outside(
-        self, key: _K, others: Iterable["SeqSets[_K]"], last: float = inf
+        self, key: _K, others: Iterable["SeqSets[_K]"], last: float = inf, first: int = 1
     ) -> Iterator[Range]:
-        """Yield the numbers of one set up to `last` that are in none of the others."""
-        seqs = self.get(key)
-        if not seqs or seqs.lowest > last:
+        """Yield the numbers of one set from `first` to `last` that are in none of the others."""
+        if not (seqs := self.get(key)):
             return
-        gaps = [(seqs.lowest, int(min(last, seqs.highest)))]
-        for each in others:
-            gaps = each.missing(key, gaps)
-        for start, end in gaps:
-            first = start
-            while first <= end:  # in slices, because most callers need only the first range
-                cutoff = min(end, seqs.cutoff(first, _SLICE_RANGES))
+        excluded = [each[key] for each in others if key in each]
+        end = int(min(last, seqs.highest))
+        count = 1
+        while (first := max(first, seqs.cutoff(first, 0) + 1)) <= end:
+            cutoff = max((each.end_of(first) for each in excluded), default=0)
+            if cutoff < first:
+                # In growing slices, because most callers need only the first range.
+                limits = (each.cutoff(first, 0) for each in excluded)
+                cutoff = min(end, seqs.cutoff(first, count), *limits)
+                count = min(2 * count, _SLICE_RANGES)
                 yield from seqs.within(first, cutoff)
-                first = cutoff + 1
+            first = cutoff + 1
 
     def size(self) -> int:
         """Return how many numbers the sets contain."""

@@ -4,7 +4,7 @@ The keeper talks to one replica at a time, its target, and follows these rules:
 
 1. Greet a new target with what earlier replicas have done, and with the marks of those that failed.
 2. While anything is pending, ask what is done and what the target holds. One pass over the pending
-   messages can take several calls.
+   messages can take several calls. See survey.py.
 3. Offer what the target lacks, oldest first, once gossip has had time to deliver it. Until then,
    set a barrier before the publisher's later messages. While the target cannot take a publisher's
    messages, for lack of a key, offer those of the others. Say which messages of an offered bundle
@@ -26,13 +26,21 @@ import attrs
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import MarkRanges, Positions, Process
-from plumtree_quic.messages.keepers import MAX_QUESTIONS, MAX_RANGES, Answer, Offer, Question
+from plumtree_quic.messages.keepers import (
+    MAX_QUESTIONS,
+    MAX_RANGES,
+    Answer,
+    Offer,
+    Progress,
+    Question,
+)
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.groups.forwarder import FORWARD_DELAY_S, REFORWARD_INTERVAL_S
 from plumtree_quic.proto.groups.ownership import owner_of
 from plumtree_quic.proto.groups.sets import SeqSets
 from plumtree_quic.proto.keepers.ledger import Ledger, TopicIndex
 from plumtree_quic.proto.keepers.other_keepers import OtherKeepers
+from plumtree_quic.proto.keepers.survey import Survey
 
 POLL_INTERVAL_S = 0.25
 CALL_TIMEOUT_S = 3.0
@@ -55,11 +63,15 @@ DROPPED = "a replica has dropped it"
 
 @attrs.define(eq=False)
 class _Session:
-    """What the keeper knows about one live replica."""
+    """What the keeper knows about one live replica.
+
+    `covered` is `held` plus the gaps in it that have no pending message, so it stays compact.
+    """
 
     node_id: NodeId
     answer: Answer | None = None
     held: SeqSets[Process] = attrs.field(factory=SeqSets)
+    covered: SeqSets[Process] = attrs.field(factory=SeqSets)
     offered: SeqSets[Process] = attrs.field(factory=SeqSets)
     offered_at: float = -inf
     answered_at: float = -inf
@@ -70,6 +82,25 @@ class _Session:
     @property
     def is_leaving(self) -> bool:
         return self.answer is not None and self.answer.is_leaving
+
+    def note_held(self, progress: Progress, pending: Intervals) -> bool:
+        """Apply an answer. Return whether the replica holds other pending messages than before."""
+        stream, first, last = progress[:3]
+        held = Intervals.of(progress.held)
+        if self.held[stream].within(first, last) != held.ranges():
+            self.held.remove(stream, [(first, last)])
+            self.held.add(stream, progress.held)
+        lacking = [each for each in held.missing(first, last) if pending.overlaps(*each)]
+        if self.covered[stream].missing(first, last) == lacking:
+            return False
+        self.covered[stream].add(first, last)
+        self.covered.remove(stream, lacking)
+        return True
+
+    def first_unconfirmed(self, stream: Process, first: int, last: int) -> int:
+        """Return the first of these messages that was offered and is not held, or last + 1."""
+        spans = self.offered.outside(stream, [self.covered], last, first)
+        return next(spans, (last + 1, 0))[0]
 
 
 @attrs.define(eq=False)
@@ -94,6 +125,7 @@ class _Visit:
     next_due_at: float = -inf
     questions: deque[Question] = attrs.field(factory=deque)
     pass_started_at: float = -inf
+    survey: Survey = attrs.field(factory=Survey)
     is_greeted: bool = False
     is_surveyed: bool = False
     put_off_at: dict[MemberKey, float] = attrs.field(factory=dict)
@@ -263,6 +295,7 @@ class KeptGroup:
             return None
         if not visit.questions and ledger.is_loaded:
             visit.pass_started_at = now
+            visit.survey.begin_pass()
             visit.questions.extend(
                 Question(stream, each.lowest, each.highest)
                 for stream, each in ledger.pending.items()
@@ -318,15 +351,32 @@ class KeptGroup:
             each = progress.get(stream)
             if each is None or each.first != first or each.last > last:
                 continue
-            session.held.remove(stream, [(first, each.last)])
-            session.held.add(stream, each.held)
-            self.ledger.on_progress(each)
-            pending = self.ledger.pending.get(stream)
-            # Only a full answer is cut short, so a replica cannot make a pass last forever.
-            if pending and each.last < last and (each.held or each.done):
-                visit.questions.append(Question(stream, each.last + 1, last))
+            if (following := self._on_progress(visit, each, last)) <= last:
+                visit.questions.append(Question(stream, following, last))
         if not visit.questions and self.ledger.is_loaded:
             self._end_pass(visit, now)
+
+    def _on_progress(self, visit: _Visit, progress: Progress, last: int) -> int:
+        """Apply the answer to a question that ends at `last`. Return where the pass continues."""
+        session = visit.session
+        stream = progress.stream
+        pending = self.ledger.pending.get(stream, Intervals())
+        size_before = pending.size
+        self.ledger.on_progress(progress)
+        finished_count = size_before - pending.size
+        visit.survey.finished_count += finished_count
+        has_news = session.note_held(progress, pending) or finished_count > 0
+        # Only a full answer is cut short, so a replica cannot make a pass last forever.
+        if not (pending and progress.last < last and (progress.held or progress.done)):
+            return last + 1
+        following = progress.last + 1
+        # The results of a leaving replica cannot wait for a later pass.
+        if has_news or not visit.is_surveyed or session.is_leaving:
+            return following
+        due = max(progress.last, visit.due.get(stream, 0))
+        return visit.survey.skip(
+            stream, following, session.first_unconfirmed(stream, following, due)
+        )
 
     def _end_pass(self, visit: _Visit, now: float) -> None:
         session = visit.session
@@ -347,7 +397,7 @@ class KeptGroup:
         return any(
             session.offered[stream].overlaps(*span)
             for stream in list(session.offered)
-            for span in islice(self.ledger.pending.outside(stream, [session.held]), 1)
+            for span in islice(self.ledger.pending.outside(stream, [session.covered]), 1)
         )
 
     def on_failure(self, target: Process, now: float) -> None:
@@ -383,9 +433,10 @@ class KeptGroup:
             if topic is not None and self.ledger.topics.find(topic):
                 for session in self.replicas.values():
                     session.offered.remove(stream, seqs.ranges())
+                    session.covered.remove(stream, session.held.missing(stream, seqs.ranges()))
 
     def _unsent(self, visit: _Visit) -> Iterator[tuple[Process, Iterator[Range]]]:
-        sets = (visit.session.held, visit.session.offered)
+        sets = (visit.session.covered, visit.session.offered)
         put_off_at = visit.put_off_at
         for stream in sorted(
             visit.due, key=lambda each: (put_off_at.get(each[0], -inf), each[::-1])
@@ -453,8 +504,8 @@ class KeptGroup:
     # --- losses and health ------------------------------------------------------------------------
 
     def held_sets(self) -> list[SeqSets[Process]]:
-        """Return what each live replica is known to hold."""
-        return [each.held for each in self.replicas.values()]
+        """Return for each live replica a set that has the pending messages that it holds."""
+        return [each.covered for each in self.replicas.values()]
 
     def knows_what_is_held(self, now: float) -> bool:
         """Whether a replica has been asked about every pending message, if one can be asked."""
@@ -470,6 +521,7 @@ class KeptGroup:
         self._sweep_at = now + SWEEP_INTERVAL_S
         self._has_swept = True
         held = self.held_sets()
+        exact = [each.held for each in self.replicas.values()]
         retained: SeqSets[Process] = SeqSets()
         missing: SeqSets[Process] = SeqSets()
         unheld = set()
@@ -479,7 +531,7 @@ class KeptGroup:
         newest_own = max((each for each in ledger.done if each[0] == self._local_key), default=None)
         for stream in dict.fromkeys([*ledger.pending, *ledger.done]):
             retained[stream] = available(stream)
-            range_count = max(len(each.get(stream, ())) for each in (ledger.pending, *held))
+            range_count = max(len(each.get(stream, ())) for each in (ledger.pending, *exact))
             is_full = range_count > MAX_HELD_RANGES
             if any(self.ledger.pending.outside(stream, [retained, *held])):
                 self.uncovered_streams.append(stream)
@@ -494,7 +546,7 @@ class KeptGroup:
         self._is_stuck = bool(unheld & self._unheld)
         self._missing = missing
         self._unheld = unheld
-        for sets in held:
+        for sets in (*held, *exact):
             for stream in list(sets):
                 pending = ledger.pending.get(stream)
                 sets.remove(stream, [(1, pending.lowest - 1 if pending else sets[stream].highest)])
@@ -534,12 +586,18 @@ class KeptGroup:
         return bool(self._staying(since))
 
     def _taken_over(self, since: float, claimed_since: float) -> list[SeqSets[Process]]:
-        held = [each.held for each in self._staying(since)]
+        held = [each.covered for each in self._staying(since)]
         return held + self.others.claims(claimed_since) + self._handed_over
 
     def end_handover(self, since: float) -> None:
         """Note that the node leaves. It began to hand over at `since`."""
-        self._handed_over = self._taken_over(since, since)
+        held = [each.held for each in self._staying(since)]  # nothing updates `covered` later
+        self._handed_over += held + self.others.claims(since)
+
+    def is_at_risk(self, since: float, *, claimed_since: float = inf) -> bool:
+        """Whether `at_risk` would return anything."""
+        held = self._taken_over(since, claimed_since)
+        return any(any(self.ledger.pending.outside(each, held)) for each in self.ledger.pending)
 
     def at_risk(self, since: float, *, claimed_since: float = inf) -> dict[Process, list[Range]]:
         """Return the pending messages that no staying replica holds, and no keeper has claimed."""
