@@ -34,7 +34,7 @@ GROUPS = {
 }
 # Names that are imported from submodules, each with the page that runs their examples, if any.
 SUBMODULES = {
-    "plumtree_quic.typed": ("typed TypedTopic TypedHandler encode decode", "workers.md"),
+    "plumtree_quic.typed": ("typed TypedTopic TypedHandler encode decode", "payloads.md"),
     "plumtree_quic.admin.server": ("AdminServer", "embedding.md"),
     "plumtree_quic.admin.exits": ("exit_status", "embedding.md"),
     "plumtree_quic.admin.metrics": ("NodeMetrics render", "monitoring.md"),

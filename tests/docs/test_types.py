@@ -1,4 +1,4 @@
-"""The programs on the Workers page pass `mypy --strict`."""
+"""The programs on the pages about workers, groups and payloads pass `mypy --strict`."""
 
 import re
 import subprocess
@@ -10,13 +10,14 @@ from tests.rigs.pages import ROOT, blocks
 
 
 @pytest.mark.slow
-def test_workers_page_is_strictly_typed_and_needs_its_decorators(tmp_path):
-    for block in blocks(ROOT / "docs" / "workers.md"):
-        if name := re.match(r"# (\w+\.py)\n", block.text):
-            (tmp_path / name[1]).write_text(block.text)
-    worker = (tmp_path / "worker.py").read_text()
-    (tmp_path / "forgot.py").write_text(worker.replace("@typed\n", ""))
+def test_programs_are_strictly_typed_and_need_their_decorators(tmp_path):
+    for page in ("workers.md", "groups.md", "payloads.md"):
+        for block in blocks(ROOT / "docs" / page):
+            if name := re.match(r"# (\w+\.py)\n", block.text):
+                (tmp_path / name[1]).write_text(block.text)
+    worker = (tmp_path / "tax.py").read_text()
+    (tmp_path / "forgot.py").write_text(worker.replace("@typed", ""))
     command = [sys.executable, "-m", "mypy", "--strict", *tmp_path.glob("*.py")]
     output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout
     errors = re.findall(r"(\w+\.py):\d+: error", output)
-    assert errors == ["forgot.py"] * worker.count("@typed\n"), output
+    assert errors == ["forgot.py"] * worker.count("@typed"), output

@@ -22,7 +22,7 @@ output, any output is accepted. An HTML comment on the line above a block is a d
 - ``<!-- needs kubernetes -->``, ``<!-- example: REASON -->``: check only the syntax.
 
 Lines between ``<!-- invisible-code-block: bash`` and ``-->`` are run but not rendered. Every
-127.0.0.1:PORT is replaced with a free port, so that pages can run in parallel.
+127.0.0.1:PORT and `--port PORT` is replaced with a free port, so that pages can run in parallel.
 """
 
 import asyncio
@@ -55,6 +55,7 @@ from tests.rigs.waiting import SPARE_HOST, WAIT_S
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")), ROOT / "deploy" / "README.md"]
 ADDRESS = re.compile(r"127\.0\.0\.1:([1-9]\d*)")
+PORT_OPTION = re.compile(r"--port ([1-9]\d*)")
 FILE = re.compile(r"# ([\w./-]+\.\w+)\n")
 MARK = re.compile(r"<!-- ([^\n]+) -->\n\Z")
 LANGUAGES = ("python", "console", "bash", "env", "toml", "yaml", "json", "text")
@@ -246,9 +247,12 @@ class PageRunner:
         terminal.wait_until(lambda output: matches(f"...{text}...", output))
 
     def _with_free_ports(self, text):
-        for port in ADDRESS.findall(text):
+        for port in (*ADDRESS.findall(text), *PORT_OPTION.findall(text)):
             if port not in self._ports:
                 self._ports[port] = free_port(SPARE_HOST)
+        text = PORT_OPTION.sub(
+            lambda match: f"--host {SPARE_HOST} --port {self._ports[match[1]]}", text
+        )
         return ADDRESS.sub(lambda match: f"{SPARE_HOST}:{self._ports[match[1]]}", text)
 
     @staticmethod
