@@ -431,7 +431,6 @@ def test_workers_have_no_state_and_share_the_keepers_settings():
     assert Settings.read(of_workers).node.state_dir is None
     assert of_workers.pop("PLUMTREE_INSTANCE") == "auto"
     assert of_workers.items() <= of_keepers.items()
-    assert Settings.read(of_workers).config.storage.retention == 3600
     certificates = []
     for objects in (keepers, workers):
         (volume,) = [each["csi"] for each in pod(objects)["volumes"] if "csi" in each]
@@ -450,12 +449,18 @@ def test_network_policy_selects_both_workloads_and_each_selects_only_its_own_pod
         assert not other["selector"]["matchLabels"].items() <= labels
 
 
-def test_keepers_volume_has_room_for_a_full_store():
-    objects = objects_of("workers")
+@pytest.mark.parametrize("variant", NODE_VARIANTS)
+def test_state_volume_has_room_for_a_full_store_and_outbox(variant):
+    objects = objects_of(variant)
     storage = Settings.read(environment(node_container(objects))).config.storage
-    (claim,) = workload(objects)["spec"]["volumeClaimTemplates"]
-    size = int(claim["spec"]["resources"]["requests"]["storage"].removesuffix("Gi")) << 30
-    assert size > 1.7 * storage.max_bytes + 30e6  # from docs/sizing.md
+    claims = workload(objects)["spec"].get("volumeClaimTemplates", ())
+    volumes = [each for each in pod(objects)["volumes"] if each["name"] == "state"]
+    (size,) = [
+        *(each["spec"]["resources"]["requests"]["storage"] for each in claims),
+        *(each["emptyDir"]["sizeLimit"] for each in volumes),
+    ]
+    needed = 2 * 1.7 * storage.max_bytes + 30e6  # from docs/sizing.md
+    assert int(size.removesuffix("Gi")) << 30 > needed
 
 
 # --- the benchmark ------------------------------------------------------------------------------

@@ -22,6 +22,21 @@ def billing_at(pod):
 
 @pytest.mark.slow
 @pytest.mark.linux
+async def test_charge_is_kept_before_any_worker_has_run_and_finished_by_the_first():
+    with Cluster("workers") as cluster:
+        address = f"{NETWORK}.93"
+        cluster.set_dns({"plumtree-0.plumtree": [address]})
+        keeper = cluster.start("plumtree-0", address)
+        await keeper.wait_ready()
+        publish(keeper, b"tea")
+        await until(lambda: billing_at(keeper) == [(0, 1)])
+        worker = cluster.start("billing-6d5f-1", f"{NETWORK}.97", "billing")
+        await until(lambda: worker.has_logged("billed b'tea'"))
+        await until(lambda: billing_at(keeper) == [(1, 0)])
+
+
+@pytest.mark.slow
+@pytest.mark.linux
 async def test_new_worker_bills_what_a_restarted_keeper_kept_for_another_publisher():
     with Cluster("workers") as cluster:
         addresses = {f"plumtree-{number}": f"{NETWORK}.{90 + number}" for number in range(2)}

@@ -44,9 +44,6 @@ spec:
               value: plumtree-0.plumtree:7946,plumtree-1.plumtree:7946,plumtree-2.plumtree:7946
             - name: PLUMTREE_PRESET
               value: lan
-            # Must match the keepers' retention, because a node rejects older messages.
-            - name: PLUMTREE_STORAGE__RETENTION
-              value: "3600"
             - name: PLUMTREE_CERT
               value: /identity/tls.crt
             - name: PLUMTREE_KEY

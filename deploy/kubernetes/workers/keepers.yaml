@@ -14,18 +14,19 @@ spec:
     spec:
       containers:
         - name: node
-          # Survives an hour without workers at 100 messages a second, of up to 800 bytes each.
-          # The limits count all topics, and handled messages too.
           env:
             - name: PLUMTREE_STORAGE__ENABLED
               value: "true"
-            - name: PLUMTREE_STORAGE__RETENTION
-              value: "3600"
+            # Each pod keeps the charges that it publishes until a worker has billed them.
+            - name: PLUMTREE_KEEP_FOR
+              value: billing:/*/node/billing:charges
+            # Room for an hour without workers, at 100 charges a second of up to 800 bytes each.
+            # After that, publishing raises OutboxFull.
             - name: PLUMTREE_STORAGE__MAX_MESSAGES
               value: "360000"
             - name: PLUMTREE_STORAGE__MAX_BYTES
               value: "629145600"
-  # The store's files can reach 1.7 times max_bytes (600 MiB).
+  # The store and the outbox can each take 1.7 times max_bytes (600 MiB).
   volumeClaimTemplates:
     - metadata:
         name: state
@@ -33,7 +34,7 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests:
-            storage: 2Gi
+            storage: 3Gi
 ---
 # Selects only the keepers, because Kubernetes refuses to evict a pod that matches two budgets.
 apiVersion: policy/v1
