@@ -227,7 +227,7 @@ class FailedJobs:
     async def _finish(self, name: str, outcome: str, count: int) -> None:
         if count:
             extra = {"event": "group.failed"}
-            logger.warning("%d failed jobs of group %r were %s", count, name, outcome, extra=extra)
+            logger.warning("failed jobs of group %r were %s: %d", name, outcome, count, extra=extra)
             await self._save()
 
 

@@ -234,14 +234,17 @@ class Keeper:
         declared = directory.declared.get(name)
         if not (groups or declared or name in self._saved.corrupt_names):
             raise ConfigError(f"this node keeps no messages for a group named {name!r}")
-        if declared is not None:
-            has_replicas = any(group.replicas for group in directory.serving(declared))
-        else:
-            has_replicas = bool(groups) and all(group.replicas for group in groups)
-        if has_replicas:
+        is_served = declared is not None and any(
+            each.replicas for each in directory.serving(declared)
+        )
+        idle = [
+            each for each in groups if not (each.replicas or (is_served and each.ledger.declared))
+        ]
+        if not idle and (is_served or (groups and declared is None)):
             raise LocalProtocolError(f"group {name!r} still has replicas; stop them first")
-        lost_count = sum(directory.remove(each) for each in groups if not each.replicas)
-        lost_count += directory.remove_declared(name)
+        lost_count = sum(map(directory.remove, idle))
+        if not is_served:
+            lost_count += directory.remove_declared(name)
         directory.remembered = {}  # until the next scan, which omits this group
         self._saved.corrupt_names.discard(name)
         self._on_group_removed()

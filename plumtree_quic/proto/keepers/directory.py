@@ -17,7 +17,7 @@ from plumtree_quic.messages.keepers import Declaration, SavedLedger, Shape
 from plumtree_quic.proto.groups.forwarder import MAX_BACKLOG_AGE_S
 from plumtree_quic.proto.keepers.declared import DeclaredGroup
 from plumtree_quic.proto.keepers.kept_group import KeptGroup
-from plumtree_quic.proto.keepers.ledger import Ledger
+from plumtree_quic.proto.keepers.ledger import Ledger, admits
 
 MAX_LEDGERS = 256
 MAX_LEDGERS_PER_IDENTITY = 16
@@ -95,6 +95,10 @@ class Directory:
             self.declared[declaration.name] = DeclaredGroup(declaration)
         elif known.declaration != declaration:
             self.declared[declaration.name] = known.redeclared(declaration)
+            # Their work now belongs to other identities, so they would wait for it in vain.
+            for group in self.serving(known):
+                if not (group.replicas or admits(declaration.replicas, group.ledger.identity)):
+                    self.remove(group)
 
     def on_shape(self, handler: str, process: Process, member: NodeId, shape: Shape) -> None:
         """Note how a replica has described its group."""
@@ -148,7 +152,7 @@ class Directory:
                     other
                     for other in ledgers
                     if other is not ledger and other.declared is ledger.declared
-                    if ledger.believes(other.identity, other.shape)
+                    if ledger.declared or ledger.believes(other.identity, other.shape)
                 ]
         for name, declared in self.declared.items():
             declared.ledgers = [each for each in by_name[name] if each.declared is declared]
@@ -198,9 +202,12 @@ class Directory:
             ledgers = (each.ledger for each in self.groups if each.ledger.handler == handler)
             if any(self._believes(each, identity) for each in ledgers):
                 continue
+            name = handler.split(":")[1]
+            is_declared = self._declared_for(name, identity) is not None
+            if name in self.declared and not is_declared and key not in live:
+                continue  # the declaration has moved the group to other identities
             counts[identity] += 1
             # Other members must not be able to use up the ledgers that declared work needs.
-            is_declared = self._declared_for(handler.split(":")[1], identity) is not None
             is_full = len(self.groups) >= MAX_LEDGERS * (2 if is_declared else 1)
             if counts[identity] > MAX_LEDGERS_PER_IDENTITY or is_full:
                 self.refused.add(key)

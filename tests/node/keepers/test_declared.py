@@ -692,3 +692,42 @@ async def test_old_declared_job_does_not_let_other_ledgers_grow():
         await asyncio.sleep(60)
         (group,) = web._lifecycle.parts.discovery.keeper.directory.named("mail")
         assert len(group.ledger.done[stream_of(web)]) < 800
+
+
+@pytest.mark.parametrize("is_redeclared", [False, True])
+@virtual
+async def test_move_to_another_identity_raises_no_alarm(is_redeclared):
+    async with cluster(1, config=quiet_config()) as net:
+        shop, store = Shop(net, call_s=0.5), MemoryStore()
+        web = await declare(
+            shop, replicas="/node/blue" if is_redeclared else "/node/*", store=store
+        )
+        await shop.add(1, "blue")
+        await shop.publish(1, interval_s=2)
+        await shop.stop()
+        await shop.publish(2, interval_s=1)
+        if is_redeclared:
+            net.crash(web)
+            web = await declare(shop, replicas="/node/green", store=store)
+        await shop.add(1, "green")
+        await asyncio.sleep(10)
+        for _ in range(25):
+            await shop.publish(1, interval_s=0.4)
+            assert problems(web) == ""
+        await asyncio.sleep(2)
+        assert (shop.missing, shop.repeats, lost(shop)) == ([], 0, {})
+        with pytest.raises(LocalProtocolError):
+            web.forget_group("g")
+
+
+@virtual
+async def test_forget_group_spares_a_declared_group_whose_name_another_identity_has_used():
+    async with cluster(1) as net:
+        shop, impostors = Shop(net), Shop(net)
+        web = await declare(shop)
+        await shop.add(1)
+        await impostors.add(1, "evil")
+        await impostors.stop()
+        await shop.publish(2, interval_s=5)
+        assert "of spiffe://test/node/evil has no replica" in problems(web)
+        assert (web.forget_group("g"), kept(web).is_declared, problems(web)) == (2, True, "")
