@@ -389,7 +389,7 @@ class Keeper:
             for group in self.directory.groups
             if group.replicas and group.ledger.pending
             if not group.has_answered_since(self._stopping_since)
-            or (group.at_risk(self._stopping_since) and not group.problem(now))
+            or (group.is_at_risk(self._stopping_since) and not group.problem(now))
         ]
         for group in groups:
             self.wake(group)
@@ -397,7 +397,7 @@ class Keeper:
         are_keepers_asked = [
             self._inquiries.ask_before_stopping(group, now)
             for group in self.directory.groups
-            if not self._is_durable and group.at_risk(since, claimed_since=since)
+            if not self._is_durable and group.is_at_risk(since, claimed_since=since)
         ]
         return bool(groups) or any(are_keepers_asked)
 

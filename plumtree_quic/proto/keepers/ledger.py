@@ -225,7 +225,7 @@ class Ledger:
         )
         for stream, pending in self.pending.items():
             remaining = MAX_TAKEN_OVER
-            for first, last in pending.ranges()[:MAX_TAKEN_OVER]:
+            for first, last in pending.within(1, pending.cutoff(1, MAX_TAKEN_OVER)):
                 end = min(last, first + remaining - 1)
                 if not (remaining := remaining - (end - first + 1)):
                     break
