@@ -371,8 +371,7 @@ def _forget_group(node: Node, name: str, permissions: Permissions) -> dict[str, 
     for group in ApplicationStatus(node).kept_groups():
         if group.name == name and group.is_declared:
             permissions.check_owner("forgetting a declared group discards its jobs, so it")
-            node.forget_group(name)
-            return {"abandoned": group.pending, "failed": group.failed}
+            return {"abandoned": node.forget_group(name) - group.failed, "failed": group.failed}
     return {"abandoned": node.forget_group(name)}
 
 

@@ -8,12 +8,14 @@ import base64
 import json
 import sys
 import time
+from pathlib import Path
 
 import click
 
 from plumtree_quic.admin.control_client import (
     CONDITIONS,
     RESPONSE_TIMEOUT_S,
+    SOCKET_NAME,
     NodeUnresponsive,
     check_condition,
     send_request,
@@ -265,6 +267,11 @@ def forget_group(state_dir: str, as_json: bool, group: str) -> None:
     if "failed" in response:  # only for a declared group
         summary += f"; failed jobs discarded: {response['failed']:,}"
     click.echo(json.dumps(response) if as_json else summary)
+    for other in sorted(Path(state_dir).glob(f"*/{SOCKET_NAME}")):
+        directory = escape(str(other.parent))
+        click.echo(
+            f"note: the instance in {directory} was not changed; run this there too", err=True
+        )
 
 
 @click.command()

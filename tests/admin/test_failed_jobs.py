@@ -254,6 +254,10 @@ async def test_all_instances_of_a_state_directory_are_covered(
         assert (code, "stuck is not running, so its jobs are left out" in errors) == (0, True)
         assert await client.retry_failed("g") == 2
         await until(lambda: sorted(worker.handled) == [b"001", b"001", b"002", b"002"])
+        await worker.stop()
+        await until(lambda: not inside.kept_group_stats(first)[0].replicas)
+        code, _, errors = await command("forget-group", "g")
+        assert (code, "worker-2 was not changed" in errors) == (0, True)
 
 
 async def test_forget_group_says_what_it_discards(pki, tmp_path, command):
