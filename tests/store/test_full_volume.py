@@ -25,6 +25,7 @@ from tests.rigs.other_user import IS_ROOT
 from tests.rigs.pki import Pki
 from tests.rigs.store import Driven, opened, signed, sqlite_store
 from tests.rigs.waiting import WAIT_S, until
+from tests.rigs.workers import Worker
 from tests.store.test_outbox import STREAM, recovered
 
 ROOT = Path(__file__).parents[2]
@@ -301,6 +302,26 @@ async def node_restarts_on_a_full_volume_and_recovers(volume):
         await until(lambda: not store.failing and not store.waiting_bytes)
         await node.broadcast(b"x", "events")
         await until(lambda: node.health().status is HealthStatus.HEALTHY)
+
+
+@scenario
+async def declared_work_fills_the_volume_and_a_replica_frees_it(volume):
+    pki = Pki("test")
+    config = PlumtreeConfig.lan(shutdown_timeout=1.0)
+    store = SqliteStore(volume / "messages.db", **LIMITS | {"retention_s": 0})
+    web = nodes.node(pki, "web", config, store=store)
+    web.keep_for("g", topics="events", replicas="/node/billing")
+    async with web:
+        accepted = await publish_until_full(web, store)
+
+    worker = Worker(nodes.node(pki, "billing", config), "events", durable=True)
+    async with nodes.node(pki, "web", config, store=store) as web, worker.node:
+        accepted |= await publish_until_full(web, store)
+        await nodes.joined(web, worker.node)
+        await until(lambda: accepted <= set(worker.handled))
+        await until(lambda: not store.failing and not store.waiting_bytes)
+        await web.broadcast(b"x", "events")
+        await until(lambda: b"x" in worker.handled)
 
 
 @pytest.mark.slow
