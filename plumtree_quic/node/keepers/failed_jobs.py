@@ -31,6 +31,8 @@ logger = logging.getLogger("plumtree_quic")
 # Retries are published concurrently, so that they share a commit.
 RETRY_BATCH_MESSAGES = 256
 RETRY_BATCH_BYTES = 1 << 20
+# Scattered IDs take about 10 µs each, so the event loop runs after this many.
+SLICE_IDS = 2_000
 LOAD_POLL_INTERVAL_S = 0.05
 Ids = Collection[MessageId | str] | None
 
@@ -103,7 +105,7 @@ class FailedJobs:
     async def _wait_for_batch(self) -> list[BaseException]:
         return list(filter(None, await asyncio.shield(self._batch))) if self._batch else []
 
-    def _select(self, declared: DeclaredGroup, ids: Ids) -> SeqSets[Process]:
+    async def _select(self, declared: DeclaredGroup, ids: Ids) -> SeqSets[Process]:
         """Return a copy of the failed jobs with these IDs, or of all. Raises ConfigError."""
         selected: SeqSets[Process] = SeqSets()
         if ids is None:
@@ -114,8 +116,7 @@ class FailedJobs:
             for stream in declared.failed
             if (origin := self._holdings.archive.origin_of(stream)) is not None
         }
-        jobs = []
-        for text in map(str, ids):
+        for count, text in enumerate(map(str, ids), 1):
             prefix, _, digits = text.rpartition("/")
             stream = by_prefix.get(prefix)
             seq = int(digits) if digits.isdecimal() and len(digits) < 20 else 0
@@ -124,14 +125,16 @@ class FailedJobs:
                     f"{text[:300]!r} is not a failed job of group {declared.name!r} on this node; "
                     "nothing was changed"
                 )
-            jobs.append((stream, seq))
-        selected.merge((stream, [(seq, seq)]) for stream, seq in sorted(jobs))
+            selected.add(stream, [(seq, seq)])
+            if not count % SLICE_IDS:
+                await asyncio.sleep(0)
+        await self._group(declared.name)  # it may have been forgotten meanwhile
         return selected
 
     async def list_jobs(self, name: str, limit: int | None) -> list[FailedMessage]:
         """See `Node.failed`."""
         found = []
-        for stream, seqs in self._select(await self._group(name), None).items():
+        for stream, seqs in (await self._select(await self._group(name), None)).items():
             count = 0
             async for stored in self._holdings.archive.read(stream, seqs):
                 bundle = stored.bundle
@@ -153,9 +156,14 @@ class FailedJobs:
         async with self._lock:
             await self._wait_for_batch()
             declared = await self._group(name)
-            selected = self._select(declared, ids)
+            selected = await self._select(declared, ids)
             for stream, seqs in selected.items():
-                declared.clear_failed(stream, seqs.ranges())
+                ranges = list(seqs.ranges())
+                for start in range(0, len(ranges), SLICE_IDS):
+                    if start:
+                        await asyncio.sleep(0)
+                        self._check_running()
+                    declared.clear_failed(stream, ranges[start : start + SLICE_IDS])
             await self._finish(name, "discarded", selected.size())
             return selected.size()
 
@@ -166,7 +174,7 @@ class FailedJobs:
         async with self._lock:
             await self._wait_for_batch()
             declared = await self._group(name)
-            selected = self._select(declared, ids)
+            selected = await self._select(declared, ids)
             errors: list[tuple[str, PlumtreeError]] = []
             count = 0
 
