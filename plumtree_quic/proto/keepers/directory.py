@@ -7,6 +7,7 @@ declared, both or neither must also match the declaration.
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from enum import IntEnum
 
 import attrs
 
@@ -26,6 +27,12 @@ Advertisers = dict[str, dict[Process, NodeId]]
 """The live members that advertise each `keep:` handler."""
 Candidate = tuple[str, NodeId]
 """A handler, and an identity that advertises it."""
+
+
+class _Priority(IntEnum):
+    REMEMBERED = 0
+    LIVE = 1
+    DECLARED = 2
 
 
 @attrs.define(eq=False, repr=False)
@@ -192,7 +199,19 @@ class Directory:
             ledger.is_changed = True
 
     def _add_ledgers(self, live: dict[Candidate, dict[Process, NodeId]], now: float) -> None:
-        counts = Counter(group.ledger.identity for group in self.groups)
+        # A ledger competes with those of its own priority and above, so that groups which are only
+        # remembered cannot crowd out live ones, and neither can crowd out declared ones.
+        counts: Counter[tuple[_Priority, NodeId | None]] = Counter()
+
+        def count(priority: _Priority, identity: NodeId, *, is_open: bool) -> None:
+            for each in _Priority:
+                counts[each, identity] += each <= priority
+                counts[each, None] += is_open and each <= priority
+
+        for group in self.groups:
+            ledger = group.ledger
+            priority = self._priority(ledger.name, ledger.identity, group not in self._unconfirmed)
+            count(priority, ledger.identity, is_open=True)
         self.unknown = set()
         self.refused = set()
         shapes = self.remembered | self._shapes
@@ -203,13 +222,15 @@ class Directory:
             if any(self._believes(each, identity) for each in ledgers):
                 continue
             name = handler.split(":")[1]
-            is_declared = self._declared_for(name, identity) is not None
-            if name in self.declared and not is_declared and key not in live:
+            priority = self._priority(name, identity, key in live)
+            if name in self.declared and priority is _Priority.REMEMBERED:
                 continue  # the declaration has moved the group to other identities
-            counts[identity] += 1
-            # Other members must not be able to use up the ledgers that declared work needs.
-            is_full = len(self.groups) >= MAX_LEDGERS * (2 if is_declared else 1)
-            if counts[identity] > MAX_LEDGERS_PER_IDENTITY or is_full:
+            is_refused = (
+                counts[priority, identity] >= MAX_LEDGERS_PER_IDENTITY
+                or counts[priority, None] >= MAX_LEDGERS
+            )
+            count(priority, identity, is_open=key in shapes and not is_refused)
+            if is_refused:
                 self.refused.add(key)
             elif key in shapes:
                 ledger = Ledger(handler, identity, shapes[key], self.lost)
@@ -218,6 +239,11 @@ class Directory:
                     self._unconfirmed.add(self.groups[-1])
             else:
                 self.unknown.add(key)
+
+    def _priority(self, name: str, identity: NodeId, has_been_live: bool) -> _Priority:
+        if self._declared_for(name, identity) is not None:
+            return _Priority.DECLARED
+        return _Priority.LIVE if has_been_live else _Priority.REMEMBERED
 
     def retire(self, now: float) -> Iterator[tuple[KeptGroup, int]]:
         """Remove the groups that were replaced, or have had no replica for a day.

@@ -1,13 +1,14 @@
 """Whom a keeper's ledgers believe, and what a member's ledgers can cost it."""
 
 import itertools
+from collections import Counter
 
 import pytest
 
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Mark, Suspicion
-from plumtree_quic.messages.keepers import Answer, Progress, Shape
+from plumtree_quic.messages.keepers import Answer, Declaration, Progress, Shape
 from plumtree_quic.proto.groups.sets import SeqSets
 from plumtree_quic.proto.keepers import kept_group, ledger
 from plumtree_quic.proto.keepers.directory import MAX_LEDGERS_PER_IDENTITY, Directory
@@ -142,3 +143,17 @@ def test_answer_is_ignored_if_its_identity_lost_its_admission_during_the_call():
     progress = Progress(STREAM, 1, 5, held=((1, 5),), done=((1, 5),))
     group.on_answer(offer, Answer(counter=1, room=0, progress=(progress,)), 0.0)
     assert (target, group.ledger.pending.size()) == (process_of("evil"), 5)
+
+
+def test_remembered_groups_crowd_out_no_live_ones_and_neither_a_declared_one():
+    directory = Directory(STREAM[0])
+    directory.declare(Declaration("g", ("orders",), ("/billing",)))
+    identity = NodeId("spiffe://shop/billing")
+    for number in range(2 * MAX_LEDGERS_PER_IDENTITY):
+        directory.remembered[f"keep:old{number}:00000000", identity] = Shape(("a",), (), False)
+    directory.update(0.0)
+    for number in range(2 * MAX_LEDGERS_PER_IDENTITY):
+        greet(directory, "billing", handler=f"keep:new{number}:00000000")
+    greet(directory, "billing")
+    kinds = Counter(group.ledger.name[:3] for group in directory.groups)
+    assert kinds == {"old": MAX_LEDGERS_PER_IDENTITY, "new": MAX_LEDGERS_PER_IDENTITY, "g": 1}
