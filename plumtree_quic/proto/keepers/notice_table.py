@@ -27,9 +27,10 @@ from plumtree_quic.proto.groups.forwarder import MAX_BACKLOG_AGE_S
 from plumtree_quic.proto.keepers.directory import MAX_LEDGERS, MAX_LEDGERS_PER_IDENTITY, Candidate
 from plumtree_quic.proto.keepers.ledger import admits
 
-# Less than a ledger lasts without replicas, even if the signer's clock is a minute ahead. Otherwise
-# a notice could reopen a ledger that has just expired.
-LIFETIME_MS = int(1000 * MAX_BACKLOG_AGE_S) - 120_000
+# How far a signer's clock may be ahead, as for other signed messages.
+MAX_SKEW_MS = 60_000
+# Less than a ledger lasts without replicas, or a notice could reopen one that has just expired.
+LIFETIME_MS = int(1000 * MAX_BACKLOG_AGE_S) - 2 * MAX_SKEW_MS
 REFRESH_INTERVAL_MS = 3_600_000
 # Spreads the replicas' deadlines, so that the first to sign relieves the others.
 REFRESH_JITTER_MS = 60_000
@@ -66,8 +67,8 @@ class NoticeTable:
     # --- notices ----------------------------------------------------------------------------------
 
     def is_news(self, notice: Notice, now: int) -> bool:
-        """Whether a notice is neither known, expired nor replaced."""
-        if notice.digest in self._entries or now - notice.signed_at > LIFETIME_MS:
+        """Whether a notice is valid, and neither known nor replaced."""
+        if notice.digest in self._entries or not _is_valid(notice, now):
             return False
         return all(_order(each) < _order(notice) for each in self._versions_of(notice))
 
@@ -96,9 +97,9 @@ class NoticeTable:
             del self._entries[min(most, key=_order).digest]
 
     def expire(self, now: int) -> None:
-        """Remove the notices that are too old."""
+        """Remove the notices that are too old, or that date from before the clock was set back."""
         for digest, entry in list(self._entries.items()):
-            if now - entry.notice.signed_at > LIFETIME_MS:
+            if not _is_valid(entry.notice, now):
                 del self._entries[digest]
 
     def current(self) -> list[Notice]:
@@ -124,6 +125,8 @@ class NoticeTable:
 
     def renewal_time(self, own: Notice, now: int) -> int | None:
         """Return the timestamp for this replica's next description, or None if none is due."""
+        if not _is_valid(own, now):
+            return now
         if 0 <= now - own.signed_at < MIN_SIGNING_INTERVAL_MS:
             return None
         newest = max([own, *self._versions_of(own)], key=_order)
@@ -173,6 +176,10 @@ class NoticeTable:
             if notice.name == name
             and all(each.handler != notice.handler for each in self._replicas_of(notice))
         ]
+
+
+def _is_valid(notice: Notice, now: int) -> bool:
+    return -MAX_SKEW_MS <= now - notice.signed_at <= LIFETIME_MS
 
 
 def _order(notice: Notice) -> tuple[int, bytes]:

@@ -78,6 +78,15 @@ def test_expired_notice_is_not_taken_back():
     assert LIFETIME_MS + CLOCK_SKEW_MS < 1000 * MAX_BACKLOG_AGE_S
 
 
+def test_notice_from_a_clock_that_is_far_ahead_does_not_last():
+    notice = describe(at=NOW + CLOCK_SKEW_MS + 1)
+    table = table_of(notice)
+    assert table.current() == []
+    table.add(notice, notice.signed_at)
+    table.expire(NOW)
+    assert (table.current(), table.renewal_time(notice, NOW)) == ([], NOW)
+
+
 def test_floods_evict_only_the_identities_that_have_the_most():
     real = describe()
     own_retirement = retire("web", describe("old"))
