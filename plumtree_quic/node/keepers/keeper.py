@@ -246,6 +246,14 @@ class Keeper:
         if not is_served:
             lost_count += directory.remove_declared(name)
         directory.remembered = {}  # until the next scan, which omits this group
+        if name in self._saved.corrupt_names and (outbox := self.holdings.outbox) is not None:
+            # Its record cannot say which of the rows were its jobs.
+            others = (
+                each.pending.size() + each.failed.size() for each in directory.declared.values()
+            )
+            unlisted_count = max(0, outbox.job_count - sum(others) - lost_count)
+            directory.lost["abandoned"] += unlisted_count
+            lost_count += unlisted_count
         self._saved.corrupt_names.discard(name)
         self._on_group_removed()
         self._update()

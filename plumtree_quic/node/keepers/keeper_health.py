@@ -193,5 +193,5 @@ class KeeperHealth:
             problem=self.problems.get(name, ""),
             failed=0 if declared is None else declared.failed.size(),
             oldest_s=round(max(ages_s, default=0.0), 3),
-            is_declared=declared is not None,
+            is_declared=declared is not None or name in self._corrupt_names,
         )

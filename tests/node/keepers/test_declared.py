@@ -731,3 +731,18 @@ async def test_forget_group_spares_a_declared_group_whose_name_another_identity_
         await shop.publish(2, interval_s=5)
         assert "of spiffe://test/node/evil has no replica" in problems(web)
         assert (web.forget_group("g"), kept(web).is_declared, problems(web)) == (2, True, "")
+
+
+@virtual
+async def test_forget_group_counts_the_jobs_of_a_corrupt_declaration():
+    async with cluster(0) as net:
+        shop, store = Shop(net), MemoryStore()
+        await declare(shop, store=store)
+        await shop.publish(3, interval_s=1)
+        net.crash(shop.web)
+        store.put_outbox_value("declared g", b"")
+        web = await shop.open(store=store)
+        await asyncio.sleep(2)
+        assert (kept(web).is_declared, web.forget_group("g")) == (True, 3)
+        await asyncio.sleep(2)
+        assert (lost(shop), outbox_of(store)) == ({"kept_abandoned": 3}, (0, []))
