@@ -13,6 +13,7 @@ from plumtree_quic import (
     Client,
     ConfigError,
     FailedMessage,
+    MemoryStore,
     MessageId,
     MessageTooLarge,
     NotAllowed,
@@ -273,3 +274,15 @@ async def test_forget_group_says_what_it_discards(pki, tmp_path, command):
         )
         summary = "forgot group 'g'; pending messages given up: 3; failed jobs discarded: 2\n"
         assert await command("forget-group", "g") == (0, summary, "")
+
+
+async def test_guest_cannot_forget_a_corrupt_declaration(pki, tmp_path, command, monkeypatch):
+    user = permissions.PeerUser(os.geteuid() + 1, frozenset([GROUP]))
+    monkeypatch.setattr(permissions, "get_peer_user", lambda _connection: user)
+    options = {"store": (store := MemoryStore()), "groups": [f"{GROUP}=operate"]}
+    async with declaring(pki, tmp_path, **options) as node:
+        await publish(node, 5)
+    store.put_outbox_value("declared g", b"")
+    async with declaring(pki, tmp_path, declares=False, **options):
+        code, _, errors = await command("forget-group", "g")
+        assert (code, "own user" in errors) == (1, True)

@@ -159,7 +159,7 @@ class KeeperHealth:
     def group_stats(self) -> list[KeptGroupStats]:
         """Return the state of the groups, by name."""
         names = {group.ledger.name for group in self._directory.groups}.union(self.problems)
-        names.update(self._directory.declared)
+        names.update(self._directory.declared, self._corrupt_names)
         return [self._stats_of(name) for name in sorted(names)]
 
     def _stats_of(self, name: str) -> KeptGroupStats:
