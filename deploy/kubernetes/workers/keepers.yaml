@@ -26,6 +26,9 @@ spec:
               value: "360000"
             - name: PLUMTREE_STORAGE__MAX_BYTES
               value: "629145600"
+          # The index of a full outbox takes about 200 MB, besides the message cache.
+          resources:
+            limits: {memory: 1Gi}
   # The store and the outbox can each take 1.7 times max_bytes (600 MiB).
   volumeClaimTemplates:
     - metadata:
