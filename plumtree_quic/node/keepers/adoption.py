@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import shutil
 import time
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -139,7 +140,7 @@ class Adoption:
                 orphan.full_at = self._usage()
                 problem = (
                     f"has {left_count:,} messages of a stopped instance that do not fit in this "
-                    "node's outbox; start replicas or more instances, or raise "
+                    "node's outbox or on the disk; start replicas or more instances, or raise "
                     "storage.max_messages and storage.max_bytes"
                 )
         except (StoreError, OSError) as error:
@@ -212,12 +213,15 @@ class Adoption:
         is_complete = True
         left_count = 0
         if sibling.rows:
+            disk = await in_thread(partial(shutil.disk_usage, claim.directory), "adoption")
             transfer = Transfer(
                 keeper=self._start_keeper(),
                 sibling=sibling,
                 declare=self._discovery.declare,
                 when_durable=self._state.driver().streams.when_durable,
                 should_stop=partial(self._should_stop, claim),
+                # The sibling's file does not shrink, and a full disk would stop all instances.
+                disk_bytes=disk.free // 2,
             )
             await transfer.copy()
             self._report_lost(claim.directory, transfer.lost_count)

@@ -39,6 +39,7 @@ class Transfer:
         declare: declares a group on this node.
         when_durable: waits for a ticket of this node's store.
         should_stop: whether to leave the remaining rows for later.
+        disk_bytes: how much it may write. The last message can exceed this.
 
     Attributes:
         moved_count, left_count: the messages in the rows that were copied, and that do not fit.
@@ -51,6 +52,7 @@ class Transfer:
     _declare: Callable[[Declaration], None]
     _when_durable: Callable[[int], Awaitable[None]]
     _should_stop: Callable[[], bool]
+    _disk_bytes: int
     moved_count: int = 0
     left_count: int = 0
     lost_count: int = 0
@@ -164,8 +166,11 @@ class Transfer:
             needed.count += sum(row.last - row.first + 1 for row, _ in new)
             needed.undeclared_bytes += size
             fits = outbox.has_undeclared_room(needed.count + needed.jobs, needed.undeclared_bytes)
-        self._is_full[is_declared] |= not fits
-        return not self._is_full[is_declared]
+        if self._is_full[is_declared] or not fits or self._disk_bytes < 0:
+            self._is_full[is_declared] = True
+            return False
+        self._disk_bytes -= size
+        return True
 
     # --- rows and ledgers -------------------------------------------------------------------------
 

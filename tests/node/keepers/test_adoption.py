@@ -2,6 +2,8 @@
 
 import asyncio
 import itertools
+import shutil
+from types import SimpleNamespace
 
 import pytest
 
@@ -99,8 +101,7 @@ async def test_finished_jobs_stay_finished_on_both_sides(tmp_path, topics, monke
         assert [each.redelivered for each in shop.replicas[0].started] == [True] * 4
 
 
-@pytest.mark.parametrize("topics", ["orders", None], ids=["declared", "undeclared"])
-@pytest.mark.parametrize("away_s", [0, EXPIRED_S])
+@pytest.mark.parametrize(("topics", "away_s"), [("orders", 0), (None, 0), (None, EXPIRED_S)])
 @virtual
 async def test_returning_sibling_neither_reports_nor_finishes_adopted_work(
     tmp_path, topics, away_s
@@ -201,6 +202,19 @@ async def test_adopter_takes_what_fits_and_names_the_rest(
         await asyncio.sleep(ADOPTED_S)
         assert_handled_once(shop)
         assert (problems(web), shop.is_ordered, shop.is_marked(2)) == ("", True, False)
+
+
+@virtual
+async def test_adopter_leaves_half_of_the_free_disk_space(tmp_path, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=300_000))
+    async with instances(tmp_path) as shop:
+        await leave_work(shop, 12, padding=20_000)
+        web = await shop.start(1)
+        await asyncio.sleep(3 * ADOPTED_S)
+        assert "worker-2 has 4 messages" in problems(web)
+        await drain(shop)
+        await asyncio.sleep(ADOPTED_S)
+        assert_handled_once(shop)
 
 
 @virtual

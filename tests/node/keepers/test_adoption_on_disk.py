@@ -95,6 +95,36 @@ async def test_shutdown_releases_the_sibling(tmp_path, make_web, monkeypatch):
         await until(lambda: jobs(web) == JOBS)
 
 
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+async def test_child_that_is_forked_during_adoption_keeps_no_lock(make_web, monkeypatch):
+    read = SiblingOutbox.read
+    wait_fd, exit_fd = os.pipe()
+    ready_fd, started_fd = os.pipe()
+    children = []
+
+    async def fork_and_read(self, stream, rows):
+        if not (child := os.fork()):
+            os.write(started_fd, b"1")
+            os.close(exit_fd)
+            os.read(wait_fd, 1)
+            os._exit(0)
+        children.append(child)
+        os.read(ready_fd, 1)
+        return await read(self, stream, rows)
+
+    monkeypatch.setattr(SiblingOutbox, "read", fork_and_read)
+    try:
+        async with make_web() as first:
+            await until(lambda: jobs(first) == JOBS)
+            async with make_web() as second:
+                assert second._lifecycle.state_dir_path.name == "worker-2"
+    finally:
+        for descriptor in (wait_fd, exit_fd, ready_fd, started_fd):
+            os.close(descriptor)
+        for child in children:
+            os.waitpid(child, 0)
+
+
 @pytest.mark.parametrize("name", ["messages.db", "outbox"])
 async def test_damaged_sibling_is_reported_until_it_is_repaired(tmp_path, make_web, caplog, name):
     path = tmp_path / "state/worker-2" / name
