@@ -5,6 +5,7 @@ The locks and markers are real files. Each directory's store is a `Disk`.
 
 import asyncio
 import contextlib
+from functools import partial
 from unittest import mock
 
 from plumtree_quic import MemoryStore, PlumtreeConfig, StorageConfig
@@ -35,6 +36,7 @@ class Disk(MemoryStore):
 
     durable = True
     opened_count = 0
+    commit_s = 0.0
     before_write = staticmethod(lambda: None)
 
     put_ledger = _guarded(MemoryStore.put_ledger)
@@ -51,13 +53,19 @@ class Disk(MemoryStore):
 
     def attach(self, post, on_commit):
         super().attach(post, on_commit)
-        self._post = post
+        self._loop = asyncio.get_running_loop()
 
     def _next_ticket(self):
         ticket = super()._next_ticket()
         if self._on_commit is not None and not self.failing:
-            self._post(lambda: self._on_commit and self._on_commit(Committed(ticket)))
+            loop = self._loop
+            schedule = partial(loop.call_later, self.commit_s) if self.commit_s else loop.call_soon
+            schedule(self._commit, ticket)
         return ticket
+
+    def _commit(self, ticket):
+        if self._on_commit is not None:
+            self._on_commit(Committed(ticket))
 
 
 class Instances(Shop):

@@ -22,20 +22,28 @@ from plumtree_quic.wire.outbox import pack_adopted, read_adopted
 logger = logging.getLogger("plumtree_quic")
 
 _NAME = "adopted"
+_UNCONFIRMED_NAME = "unconfirmed"
 
 
 @attrs.define(eq=False, repr=False)
 class Adopted:
-    """The adopter writes `seqs` before it deletes the rows, and leaves the ledgers as they are."""
+    """The adopter writes `seqs` before it deletes the rows, and leaves the ledgers as they are.
+
+    Attributes:
+        unconfirmed: what this store has itself adopted, until the sibling has recorded that. A
+            second copy would revive jobs that were finished, retried or discarded meanwhile.
+    """
 
     _store: OutboxStore
     seqs: SeqSets[Process] = attrs.field(factory=SeqSets)
+    unconfirmed: SeqSets[Process] = attrs.field(factory=SeqSets)
     is_changed: bool = False
 
     def restore(self, values: Mapping[str, bytes], directory: Directory) -> None:
         """Load the record, and remove its messages from the ledgers and declared groups."""
         try:
-            self.seqs.update(read_adopted(values[_NAME]) if _NAME in values else {})
+            for name, sets in ((_NAME, self.seqs), (_UNCONFIRMED_NAME, self.unconfirmed)):
+                sets.update(read_adopted(values[name]) if name in values else {})
         except WireError:
             self.is_changed = True
             logger.error(
@@ -45,6 +53,7 @@ class Adopted:
             )
         for stream, seqs in self.seqs.items():
             ranges = seqs.ranges()
+            self.unconfirmed.remove(stream, ranges)
             for group in directory.groups:
                 group.ledger.disown(stream, ranges)
             for declared in directory.declared.values():
@@ -83,6 +92,10 @@ class Adopted:
     def save(self) -> int:
         """Store the record, and return the ticket."""
         self.is_changed = False
-        if not self.seqs:
-            return self._store.forget_outbox_value(_NAME)
-        return self._store.put_outbox_value(_NAME, pack_adopted(self.seqs))
+        self._write(_UNCONFIRMED_NAME, self.unconfirmed)  # `restore` relies on this order
+        return self._write(_NAME, self.seqs)
+
+    def _write(self, name: str, sets: SeqSets[Process]) -> int:
+        if not sets:
+            return self._store.forget_outbox_value(name)
+        return self._store.put_outbox_value(name, pack_adopted(sets))

@@ -10,7 +10,7 @@ import asyncio
 import logging
 import shutil
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from importlib import import_module
 from math import inf
@@ -34,6 +34,7 @@ from plumtree_quic.store.factory import close_store, make_store, open_store
 if TYPE_CHECKING:
     from plumtree_quic.node.keepers.discovery import Discovery
     from plumtree_quic.node.keepers.keeper import Keeper
+    from plumtree_quic.node.keepers.transfer import Transfer
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -53,12 +54,12 @@ class _Orphan:
 
     Attributes:
         problem: why work remains, as the rest of a sentence about the directory.
-        full_at: this node's usage of its outbox when the rest did not fit.
+        room_tests: if the rest did not fit, one of these is true once some of it does.
     """
 
     due_at: float
     problem: str = ""
-    full_at: int | None = None
+    room_tests: Sequence[Callable[[], bool]] = ()
 
 
 # No slots, because a forked child replaces this object's class (see concurrency/fork.py).
@@ -124,24 +125,20 @@ class Adoption:
         store = self._state.store
         if self._state.phase != "running" or store is None or store.failing:
             return False
-        has_room = orphan.full_at is None or self._usage() < orphan.full_at
+        has_room = not orphan.room_tests or any(test() for test in orphan.room_tests)
         return has_room and time.monotonic() >= orphan.due_at
-
-    def _usage(self) -> int:
-        stats = self._discovery.stats()
-        return sum(stats[f"outbox_{name}"] for name in ("messages", "bytes", "undeclared_bytes"))
 
     async def _attempt(self, directory: Path, orphan: _Orphan) -> None:
         started_at = time.monotonic()
-        orphan.full_at = None
+        orphan.room_tests = ()
         problem = ""
         try:
-            if left_count := await self._adopt(directory):
-                orphan.full_at = self._usage()
+            if (transfer := await self._adopt(directory)) and transfer.left_count:
+                orphan.room_tests = transfer.room_tests()
                 problem = (
-                    f"has {left_count:,} messages of a stopped instance that do not fit in this "
-                    "node's outbox or on the disk; start replicas or more instances, or raise "
-                    "storage.max_messages and storage.max_bytes"
+                    f"has {transfer.left_count:,} messages of a stopped instance that do not fit "
+                    "in this node's outbox or on the disk; start replicas or more instances, or "
+                    "raise storage.max_messages and storage.max_bytes"
                 )
         except (StoreError, OSError) as error:
             problem = f"may have the work of a stopped instance, which cannot be adopted: {error}"
@@ -154,8 +151,8 @@ class Adoption:
 
     # --- adopting ---------------------------------------------------------------------------------
 
-    async def _adopt(self, directory: Path) -> int:
-        """Return the number of messages that do not fit. Raises StoreError or OSError."""
+    async def _adopt(self, directory: Path) -> Transfer | None:
+        """Return the transfer, if there was one. Raises StoreError or OSError."""
         # Before the claim, because an instance of this process holds that lock while it waits.
         await in_thread(_load_transfer, "adoption")
         claim = Claim(directory)
@@ -163,7 +160,7 @@ class Adoption:
         self._open_files = (*claim.files, *getattr(store, "files", ()))
         try:
             if not await finish_in_thread(partial(self._siblings.claim, claim), "adoption"):
-                return 0
+                return None
             # At time 0, nothing expires. Only the store's own node can report what that would lose.
             opening = asyncio.ensure_future(open_store(store, wire.parse_bundle, 0))
             try:
@@ -178,7 +175,7 @@ class Adoption:
 
     async def _move_or_give_up(
         self, claim: Claim, store: MessageStore, recovered: Recovered
-    ) -> int:
+    ) -> Transfer | None:
         """Run `_move`, unless a write is stuck. It is safe to stop at any point."""
         task = asyncio.create_task(self._move(claim, store, recovered), name="adoption")
         deadline = inf
@@ -190,7 +187,7 @@ class Adoption:
                 if self._should_stop(claim):
                     deadline = min(deadline, time.monotonic() + STOP_TIMEOUT_S)
                 if time.monotonic() > deadline:
-                    return 0
+                    return None
             return task.result()
         finally:
             task.cancel()
@@ -199,19 +196,20 @@ class Adoption:
     def _should_stop(self, claim: Claim) -> bool:
         return self._state.phase != "running" or claim.is_wanted()
 
-    async def _move(self, claim: Claim, store: MessageStore, recovered: Recovered) -> int:
+    async def _move(
+        self, claim: Claim, store: MessageStore, recovered: Recovered
+    ) -> Transfer | None:
         from plumtree_quic.node.keepers.sibling_outbox import SiblingOutbox
         from plumtree_quic.node.keepers.transfer import Transfer
 
         sibling = await in_thread(partial(SiblingOutbox, store, recovered.ledgers), "adoption")
         if self._should_stop(claim):
-            return 0
+            return None
         sibling.attach()
         # Without corruption, the rows were deleted ahead of the ledgers, on a full disk.
         is_corrupt = store.stats().get("store_corrupt")
         self._report_lost(claim.directory, sibling.absent_count if is_corrupt else 0)
-        is_complete = True
-        left_count = 0
+        transfer = None
         if sibling.rows:
             disk = await in_thread(partial(shutil.disk_usage, claim.directory), "adoption")
             transfer = Transfer(
@@ -225,8 +223,6 @@ class Adoption:
             )
             await transfer.copy()
             self._report_lost(claim.directory, transfer.lost_count)
-            is_complete = transfer.is_complete
-            left_count = transfer.left_count
             if transfer.moved_count:
                 logger.info(
                     "adopted %d messages from the outbox of a stopped instance in %s",
@@ -234,10 +230,13 @@ class Adoption:
                     claim.directory,
                     extra={"event": "outbox.adopted"},
                 )
+        is_complete = transfer is None or transfer.is_complete
         await sibling.save(is_empty=is_complete)
+        if transfer is not None:
+            transfer.confirm()
         if is_complete:
             await finish_in_thread(partial(unmark, claim.directory), "adoption")
-        return left_count
+        return transfer
 
     def _report_lost(self, directory: Path, count: int) -> None:
         if count:

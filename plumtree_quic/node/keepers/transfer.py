@@ -7,6 +7,7 @@ stores have the work. Its messages keep their IDs, so replicas recognize the cop
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
 
 import attrs
 
@@ -33,7 +34,7 @@ LOAD_POLL_INTERVAL_S = 0.05
 
 @attrs.define(eq=False, repr=False)
 class Transfer:
-    """Call `copy` once, and then let the sibling's outbox save what it has released.
+    """Call `copy`, let the sibling's outbox save what it has released, and call `confirm`.
 
     Args:
         declare: declares a group on this node.
@@ -57,8 +58,12 @@ class Transfer:
     left_count: int = 0
     lost_count: int = 0
     is_complete: bool = False
-    # Whether a declared row (True), or another, did not fit. Later ones must not overtake it.
-    _is_full: dict[bool, bool] = attrs.field(factory=lambda: {True: False, False: False})
+    # For declared rows (True) and others, a test for whether the first that was left fits by now.
+    # Later ones must not overtake it.
+    _first_left: dict[bool, Callable[[], bool]] = attrs.field(factory=dict)
+    _copied: SeqSets[Process] = attrs.field(factory=SeqSets)
+    _initial_bytes: int = 0
+    _copied_bytes: int = 0
 
     @property
     def _outbox(self) -> Outbox:
@@ -70,6 +75,7 @@ class Transfer:
         """Copy as much as fits, and wait until that is durable. Raises StoreError."""
         keeper = self._keeper
         sibling = self._sibling
+        self._initial_bytes = self._outbox.declared_bytes + self._outbox.undeclared_bytes
         if unknown := sorted(sibling.corrupt_names - keeper.directory.declared.keys()):
             raise StoreError(
                 f"its record of group {unknown[0]!r} is corrupt; declare that group with keep_for"
@@ -83,8 +89,20 @@ class Transfer:
         else:
             self.is_complete = not self.left_count
         await keeper.save_now()
-        # That waits only for the writes that it has made, and this one comes after all others.
-        await self._when_durable(self._outbox.adopted.save())
+        adopted = self._outbox.adopted
+        adopted.unconfirmed.merge((stream, seqs.ranges()) for stream, seqs in self._copied.items())
+        await self._when_durable(adopted.save())  # and with it, all earlier writes
+
+    def confirm(self) -> None:
+        """Note that the sibling has recorded the adoption."""
+        adopted = self._outbox.adopted
+        for stream, seqs in self._copied.items():
+            adopted.unconfirmed.remove(stream, seqs.ranges())
+        adopted.is_changed = True
+
+    def room_tests(self) -> list[Callable[[], bool]]:
+        """Return tests for whether more would fit by now. They do not refer to the sibling."""
+        return list(self._first_left.values())
 
     async def _copy_stream(self, stream: Process) -> bool:
         """Return False if it was stopped."""
@@ -155,22 +173,35 @@ class Transfer:
         outbox = self._outbox
         is_declared = any(jobs for _, jobs in unit)
         new = [(row, jobs) for row, jobs in unit if not outbox.is_charged(stream, row, jobs)]
-        if not new:
+        if not new or self._is_copied(stream, unit[0][0]):
             return True
         size = sum(row.size + ENTRY_OVERHEAD_BYTES for row, _ in new)
+        if is_declared in self._first_left:
+            return False
         if is_declared:
-            needed.jobs += sum(jobs for _, jobs in new)
+            count = sum(jobs for _, jobs in new)
+            needed.jobs += count
             needed.declared_bytes += size
             fits = outbox.has_room(needed.jobs, needed.declared_bytes)
         else:
-            needed.count += sum(row.last - row.first + 1 for row, _ in new)
+            count = sum(row.last - row.first + 1 for row, _ in new)
+            needed.count += count
             needed.undeclared_bytes += size
             fits = outbox.has_undeclared_room(needed.count + needed.jobs, needed.undeclared_bytes)
-        if self._is_full[is_declared] or not fits or self._disk_bytes < 0:
-            self._is_full[is_declared] = True
-            return False
-        self._disk_bytes -= size
-        return True
+        if not fits:
+            has_room = outbox.has_room if is_declared else outbox.has_undeclared_room
+            self._first_left[is_declared] = partial(has_room, count, size)
+        elif self._copied_bytes > self._disk_bytes:
+            # The next attempt can then reuse the space in this node's file.
+            max_bytes = self._initial_bytes + self._copied_bytes // 2
+            self._first_left[is_declared] = partial(_is_below, outbox, max_bytes)
+        else:
+            self._copied_bytes += size
+        return is_declared not in self._first_left
+
+    def _is_copied(self, stream: Process, row: OutboxRow) -> bool:
+        """Whether an earlier attempt has copied a row."""
+        return bool(self._outbox.adopted.unconfirmed.inside(stream, [(row.first, row.first)]))
 
     # --- rows and ledgers -------------------------------------------------------------------------
 
@@ -189,6 +220,10 @@ class Transfer:
         for unit in batch:
             row = unit[0][0]
             first, last = row.large or (row.first, row.last)
+            if row.is_own:
+                self._copied[stream].add(row.first, unit[-1][0].last)
+            if self._is_copied(stream, row):
+                continue
             # A crash can leave part of a large message, which was then not accepted.
             if all(seq in by_first for seq in (range(first, last + 1) if row.large else [first])):
                 rows += unit
@@ -301,3 +336,7 @@ class _Usage:
     declared_bytes: int = 0
     count: int = 0
     undeclared_bytes: int = 0
+
+
+def _is_below(outbox: Outbox, max_bytes: int) -> bool:
+    return outbox.declared_bytes + outbox.undeclared_bytes <= max_bytes

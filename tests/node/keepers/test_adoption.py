@@ -231,6 +231,43 @@ async def test_rest_is_adopted_although_the_adopter_has_seen_it_under_other_topi
 
 
 @virtual
+async def test_rest_is_adopted_if_replicas_empty_the_outbox_during_the_attempt(tmp_path):
+    async with instances(tmp_path) as shop:
+        await leave_work(shop)
+        shop.disk(2).commit_s = 1.0
+        await shop.add(1)
+        await shop.start(1, max_messages=15)
+        await asyncio.sleep(4 * ADOPTED_S)
+        assert_handled_once(shop)
+
+
+@pytest.mark.parametrize("is_adopted_back", [False, True])
+@virtual
+async def test_work_is_copied_once_although_the_sibling_cannot_record_it(tmp_path, is_adopted_back):
+    async with instances(tmp_path) as shop:
+        await leave_work(shop, 2)
+        disk = shop.disk(2)
+        disk.before_write = lambda: setattr(disk, "failing", "the disk is full")
+        web = await shop.start(1)
+        await asyncio.sleep(ADOPTED_S)
+        assert "the disk is full" in problems(web)
+        if not is_adopted_back:
+            await drain(shop)
+            await shop.stop()
+        await stop(web)
+        disk.before_write = lambda: None
+        if is_adopted_back:
+            sibling = await shop.start(2)
+            await asyncio.sleep(ADOPTED_S)
+            await stop(sibling)
+        await shop.start(1)
+        await asyncio.sleep(ADOPTED_S)
+        await drain(shop)
+        assert_handled_once(shop)
+        assert "unconfirmed" not in shop.disk(1).recover_outbox().values
+
+
+@virtual
 async def test_several_adopters_take_each_job_once(tmp_path):
     async with instances(tmp_path) as shop:
         for number in range(4, 15):  # more instance names than an offer lists
