@@ -16,13 +16,15 @@ from tests.soak.system.history import (
     Event,
     HealthSample,
     History,
+    Listing,
     MapWrite,
     Partition,
     Process,
     Request,
+    Resolution,
     Sent,
 )
-from tests.soak.system.plan import LARGE_BYTES, Plan
+from tests.soak.system.plan import INSTANCES, LARGE_BYTES, SMALL_OUTBOX, Plan
 
 
 class Story:
@@ -467,6 +469,23 @@ def test_old_message_returns_only_if_a_fault_cost_the_checkpoint(is_graceful, cu
     assert story.violated == violated
 
 
+@pytest.mark.parametrize(
+    ("restarted", "violated"), [(["witness"], []), ([], ["reports are true", "waits are bounded"])]
+)
+def test_reader_forgets_its_predecessor_only_if_all_nodes_were_down(restarted, violated):
+    story = Story("fifo declared", "reader-1", "witness")
+    sent = story.publish(1.0)
+    for name in ("reader-1", "witness"):
+        story.call(name, sent, 1.0)
+    for name in (*restarted, "api-1", "reader-1"):
+        story.processes[name] = story.end(name, 10.0, is_graceful=True, back_at=20.0)
+    story["reader-1"].gaps.append(Gap(sent.id.origin, 1, 1, 1))
+    later = story.publish(21.0)
+    story.call("witness", later, 21.0)
+    story.call("reader-1", later, 141.0)
+    assert story.violated == violated
+
+
 def test_running_node_must_count_what_on_gap_announces():
     story = Story("fifo", "reader-2")
     story.publish(11.0)
@@ -611,6 +630,38 @@ def test_publisher_that_ends_in_a_blackout_loses_only_what_no_store_has(
 
 
 @pytest.mark.parametrize(
+    ("features", "hours", "violated"),
+    [
+        ("stores", 23, ["no loss", "reports are true"]),
+        ("stores", 25, []),
+        ("declared", 25, ["reports are true", "declared work is kept"]),
+    ],
+)
+def test_store_keeps_a_job_for_a_day_or_until_it_is_done(features, hours, violated):
+    story = durable(features)
+    story.publish(15.0)
+    story.black_out(10.0, hours * 3_600.0)
+    story["api-1"].losses.append((hours * 3_600.0, "kept_expired", 1))
+    assert story.violated == violated
+
+
+@pytest.mark.parametrize(
+    ("witness_since", "violated"),
+    [(0.0, ["losses are reported", "stranded jobs degrade"]), (15.0, [])],
+)
+def test_new_publisher_loses_work_silently_only_if_nobody_remembers_the_group(
+    witness_since, violated
+):
+    story = Story("groups durable", "worker#1", "worker#2", "witness")
+    story["witness"].started_at = story["witness"].ready_at = witness_since
+    story.black_out(10.0, 200.0)
+    story["api-1"].started_at = story["api-1"].ready_at = 20.0
+    story.call("witness", story.publish(21.0), 21.0)
+    story.history.health.append(HealthSample(story["api-1"], 40.0, (), is_final=False))
+    assert story.violated == violated
+
+
+@pytest.mark.parametrize(
     ("reporter", "reason"), [("api-1", "kept_expired"), ("worker#1", "group_dropped_abandoned")]
 )
 def test_blackout_without_a_loss_reports_none(reporter, reason):
@@ -699,6 +750,20 @@ def test_replacement_that_is_stopped_again_keeps_the_order_if_it_has_a_keeper(is
     assert story.violated == violated
 
 
+@pytest.mark.parametrize(
+    ("readers", "violated"),
+    [({"worker"}, []), ({"worker", "worker-green"}, ["keys do not overlap"])],
+)
+def test_kept_job_overlaps_only_with_a_replica_that_cannot_read_it(readers, violated):
+    story = Story("groups durable keys private", "worker#1", "worker#2", "worker-green#3")
+    kept = story.publish(19.0)
+    story.history.audiences[kept.id] = readers
+    story.black_out(10.0, 20.0)
+    story.call("worker#2", kept, 21.0)
+    story.call("worker-green#3", story.publish(21.0), 21.5)
+    assert story.violated == violated
+
+
 @pytest.mark.parametrize("is_kept", [True, False])
 def test_last_replica_dead_letters_a_retry_only_without_a_keeper(is_kept):
     story = durable("dead_letters")
@@ -739,3 +804,140 @@ def test_accepted_by(outcome, was_held, violated):
     story.black_out(1.0, 20.0)
     call.started_at = 21.0
     assert story.violated == ([] if was_held else violated)
+
+
+# --- declared groups ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_graceful", [True, False])
+def test_no_fault_excuses_the_loss_of_a_declared_job(is_graceful):
+    story = durable("declared expiry")
+    story.partition("api-1", 1.0, 500.0)
+    story.publish(5.0)
+    story.black_out(10.0, 400.0, is_graceful=is_graceful)
+    story.end("api-1", 5.1, is_graceful=is_graceful, back_at=300.0)
+    assert story.violated == ["declared work is kept"]
+
+
+@pytest.mark.parametrize(
+    ("called_at", "violated"),
+    [(None, ["declared work is kept"]), (40.0, []), (50.0, ["waits are bounded"])],
+)
+def test_sibling_adopts_a_job_after_10_s(called_at, violated):
+    story = Story("groups durable declared adoption", "worker#1", "worker#2", *INSTANCES)
+    sent = story.publish(11.0, INSTANCES[0])
+    story.black_out(10.0, 17.0)
+    story.end(INSTANCES[0], 16.0, is_graceful=True)
+    if called_at:
+        story.call("worker#2", sent, called_at)
+    assert story.violated == violated
+
+
+class FailedJob(Story):
+    """A job has failed at 2 s."""
+
+    def __init__(self):
+        super().__init__("groups durable declared failed_jobs", "worker#1")
+        self.job = self.publish(1.0, is_buggy=True)
+        self.call("worker#1", self.job, 1.0, "failed")
+
+    def list(self, at, *jobs, reasons=("has failed jobs",)):
+        self.history.listings.append(Listing(self["api-1"], at, list(jobs), reasons))
+
+    def resolve(self, at, **fields):
+        resolution = Resolution(self.job, self["api-1"], at, **{"ended_at": at} | fields)
+        self.history.resolutions.append(resolution)
+
+
+def test_failed_job_is_listed_until_it_is_resolved():
+    story = FailedJob()
+    assert story.violated == ["declared work is kept"]
+    story.resolve(30.0)
+    story.list(10.0)
+    story.list(29.0, story.job)
+    story.list(31.0)
+    assert story.violated == []
+    story.list(20.0)
+    story.list(32.0, story.job)
+    assert story.violated == ["resolved jobs are not listed", "failed jobs are listed"]
+
+
+def test_job_that_succeeds_is_never_listed():
+    story = FailedJob()
+    story.resolve(5.0)
+    other = story.publish(3.0)
+    story.call("worker#1", other, 3.0)
+    story.list(4.5, story.job, other)
+    assert story.violated == ["listed jobs have failed"]
+
+
+def test_only_the_replica_reports_a_declared_job_that_fails():
+    story = FailedJob()
+    story.resolve(5.0)
+    story["worker#1"].losses.append((3.0, "messages_failed", 1))
+    assert story.violated == []
+    story["api-1"].losses.append((3.0, "kept_dropped", 1))
+    assert story.violated == ["reports are true"]
+
+
+def test_failed_job_degrades_health():
+    story = FailedJob()
+    story.resolve(9.0)
+    story.list(3.0, story.job, reasons=())
+    assert story.violated == []
+    story.list(6.0, story.job, reasons=())
+    assert story.violated == ["failed jobs degrade"]
+
+
+@pytest.mark.parametrize(("resolved_at", "violated"), [(101.0, []), (90.0, ["health returns"])])
+def test_health_returns_once_failed_jobs_are_resolved(resolved_at, violated):
+    story = FailedJob()
+    story.resolve(resolved_at)
+    story.history.health.append(HealthSample(story["api-1"], 100.0, ("has failed jobs",)))
+    assert story.violated == violated
+
+
+def test_interrupted_retry_must_still_run_and_only_in_its_group():
+    story = FailedJob()
+    story.resolve(5.0, ended_at=inf, is_retry=True)
+    retry = story.publish(5.0, original=story.job)
+    retry.accepted_at = inf
+    assert story.violated == ["declared work is kept"]
+    story.call("worker#1", retry, 6.0)
+    story.history.other_group.append(story.job)
+    assert story.violated == []
+    story.history.other_group.append(retry)
+    assert story.violated == ["retries run in their group"]
+
+
+def with_waiting_jobs(count):
+    """Return a story in which these jobs wait from 11 s until after 20 s."""
+    story = durable("declared full_outbox")
+    story.black_out(10.0, 20.0)
+    for _ in range(count):
+        story.call("worker#2", story.publish(11.0), 21.0)
+    return story
+
+
+@pytest.mark.parametrize(
+    ("count", "at", "violated"),
+    [
+        (SMALL_OUTBOX, 12.0, []),
+        (SMALL_OUTBOX - 10, 12.0, ["only a full outbox refuses"]),
+        (SMALL_OUTBOX, 30.0, ["only a full outbox refuses"]),
+    ],
+)
+def test_only_a_nearly_full_outbox_refuses_and_sends_nothing(count, at, violated):
+    story = with_waiting_jobs(count)
+    refused = story.publish(at, refused_at=at)
+    refused.accepted_at = inf
+    assert story.violated == ["refused jobs are not sent", *violated]
+    refused.id = None
+    assert story.violated == violated
+
+
+@pytest.mark.parametrize(("extra", "violated"), [(-1, []), (1, ["a full outbox refuses"])])
+def test_outbox_keeps_its_limit(extra, violated):
+    story = with_waiting_jobs(SMALL_OUTBOX + extra)
+    story.call("worker#2", story.publish(12.0), 21.0)
+    assert story.violated == violated

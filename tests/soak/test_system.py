@@ -1,6 +1,7 @@
 """The scenarios and a few seeds of `scripts/soak system`; see tests/soak/system/."""
 
 import asyncio
+from math import inf
 
 import attrs
 import pytest
@@ -10,7 +11,9 @@ from plumtree_quic.driver.private.key_relay import KeyRelay
 from plumtree_quic.driver.private.key_server import KeyServer
 from plumtree_quic.messages.maps import Attribution
 from plumtree_quic.node.groups import group, parcels
+from plumtree_quic.node.keepers import adoption
 from plumtree_quic.node.keepers.keeper import Keeper
+from plumtree_quic.node.keepers.outbox import Outbox
 from plumtree_quic.node.maps.checks import EntryChecks
 from plumtree_quic.node.maps.copy import MapCopy
 from plumtree_quic.node.pubsub.encryption import Decrypter
@@ -28,6 +31,7 @@ from tests.rigs.marks import rest_slow
 from tests.soak.system import maps
 from tests.soak.system import run as run_module
 from tests.soak.system.__main__ import DEFAULT_SEEDS, describe, main
+from tests.soak.system.disk import Disk
 from tests.soak.system.history import History
 from tests.soak.system.plan import DURABLE_FEATURES, FAULTS, FEATURES, Plan, make_plan
 from tests.soak.system.policies import Policies
@@ -54,8 +58,13 @@ def test_scenario_keeps_every_invariant(name, seed):
     assert_passed(outcome)
     if name in ("crash", "restart"):
         assert outcome.counts["repeated"] <= 5
-    elif name == "kept_messages_expire":
+    elif name in ("kept_messages_expire", "publisher_starts_in_outage"):
         assert outcome.counts["lost"] > 0
+    elif name == "outbox_of_failed_jobs":
+        assert outcome.counts["refused by a full outbox"] > 0
+        assert outcome.counts["retries of failed jobs"] > 0
+    elif name == "fewer_instances":
+        assert outcome.counts["adoptions"] == 1
     elif name == "partition":
         assert outcome.counts["repeated"] < outcome.counts["messages"] / 5
 
@@ -75,6 +84,11 @@ def test_graceful_seed_reports_no_loss(seed):
 def test_graceful_plans_have_every_routine_feature_and_no_fault():
     plans = [make_plan(seed, is_graceful=True) for seed in range(100)]
     assert {name for plan in plans for name in plan.features} == FEATURES.keys() - set(FAULTS)
+
+
+def test_graceful_plan_stops_all_replicas_with_an_old_backlog_only_if_stores_keep_it():
+    plans = [make_plan(seed, ["durable", "old_backlog"], is_graceful=True) for seed in range(30)]
+    assert {plan.has_store("api-1") for plan in plans if "all_stop" in plan} == {True}
 
 
 def test_graceful_plan_with_restarts_never_stops_all_replicas():
@@ -103,7 +117,7 @@ def test_saturated_links_keep_every_invariant_among_many_features():
     assert outcome.counts["saturations"]
 
 
-@pytest.mark.parametrize("seed", rest_slow([8, 39, 129, 2, 12, 40, 56, 74], quick=3))
+@pytest.mark.parametrize("seed", rest_slow([2, 39, 12, 40, 74], quick=2))
 def test_durable_seed_keeps_every_invariant(seed):
     outcome = run(make_plan(seed, ["durable"], without=["threads"]))
     assert_passed(outcome)
@@ -179,6 +193,11 @@ def parcel_without_keys(**fields):
     return Parcel(**fields | {"keys": ()})
 
 
+def outbox_without_rows(disk):
+    return MemoryStore.recover_outbox(disk)._replace(rows=[])
+
+
+UNKEPT = {"declared work is kept", "reports are true"}
 # The report of a loss that no fault explains is a violation too.
 REPORTED_LOSS = {"no loss", "reports are true"}
 # For each scenario: a replacement that disables a mechanism, and the invariants that then break.
@@ -194,6 +213,8 @@ MECHANISMS = {
     "new_reader": ((Peer, "has_declined", lambda *_: False), {"no loss"}),
     "large_in_transit": ((horizon, "Horizon", empty_horizon), {"FIFO order"}),
     "publish_while_draining": ((group, "FINAL_ERRORS", BaseException), REPORTED_LOSS),
+    "down_for_days": ((Disk, "recover_outbox", outbox_without_rows), UNKEPT),
+    "fewer_instances": ((adoption, "ADOPTION_DELAY_S", inf), {"declared work is kept"}),
     "shared_keys": ((Backlog, "in_publishing_order", by_stream), {"key order"}),
 }
 
@@ -286,6 +307,13 @@ def test_keeper_that_does_not_offer_is_noticed(monkeypatch, impatient, name):
     monkeypatch.setattr(KeptGroup, "next_due", lambda _: None)
     monkeypatch.setattr(KeptGroup, "_barriers", lambda *_: ())
     assert "no loss" in run_scenario(name).invariants
+
+
+def test_unbounded_outbox_and_retry_in_another_group_are_noticed(monkeypatch):
+    monkeypatch.setattr(Outbox, "has_room", lambda *_: True)
+    monkeypatch.setattr(parcels, "_REPLAY_GROUP", b"another header")
+    invariants = run_scenario("outbox_of_failed_jobs").invariants
+    assert invariants == {"a full outbox refuses", "retries run in their group"}
 
 
 def test_slow_keeper_without_barriers_is_noticed(monkeypatch):

@@ -1,11 +1,12 @@
 """The whole-system test, `scripts/soak system`: real nodes in virtual time, with all features.
 
 A seed selects a combination of features (plan.py). The run starts nodes (deployment.py, sites.py,
-disk.py) under policies (policies.py), gives them work (workload.py, maps.py) and injects faults
-(faults.py, blackouts.py, pauses.py, renewal.py), or follows a script (scenarios.py). Everything
-that happens is recorded (history.py, secrecy.py), and checked against seven rules (checks.py,
-losses.py, order.py, waits.py). All exemptions are in exemptions.py, which finds its evidence
-through events.py and keepers.py. A seed determines the whole run (trace.py).
+disk.py, instances.py) under policies (policies.py), gives them work (workload.py, failed_jobs.py,
+maps.py) and injects faults (faults.py, blackouts.py, pauses.py, renewal.py), or follows a script
+(scenarios.py). Everything that happens is recorded (history.py, secrecy.py), and checked against
+eight rules (checks.py, losses.py, order.py, waits.py, declared.py). All exemptions are in
+exemptions.py, which finds its evidence through events.py and keepers.py. A seed determines the
+whole run (trace.py).
 
 To add a feature, list it in `plan.FEATURES`, and act on `"name" in plan` where it matters.
 """

@@ -14,7 +14,7 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
 from tests.soak.system import exemptions, idle
-from tests.soak.system.plan import FAULTS, FEATURES, KEEPER_LAPSES, make_plan, with_needs
+from tests.soak.system.plan import FAULTS, FEATURES, leaves_jobs_unkept, make_plan, with_needs
 from tests.soak.system.run import run
 from tests.soak.system.scenarios import SCENARIOS
 
@@ -51,8 +51,8 @@ def parse_arguments(arguments):
     forced = with_needs(options.forced)
     if options.graceful and (faults := forced.intersection(FAULTS)):
         parser.error(f"--graceful excludes {', '.join(sorted(faults))}")
-    if options.graceful and "all_stop" in forced and forced.intersection(KEEPER_LAPSES):
-        parser.error(f"--graceful excludes all_stop together with {', '.join(KEEPER_LAPSES)}")
+    if options.graceful and leaves_jobs_unkept(forced):
+        parser.error("--graceful excludes all_stop together with features that interrupt keepers")
     return options
 
 

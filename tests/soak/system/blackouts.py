@@ -6,14 +6,18 @@ In a blackout, all replicas stop or crash, and are replaced by ones with new nam
 import asyncio
 from math import inf
 
-from tests.soak.system.history import Blackout
-from tests.soak.system.plan import LARGE_BYTES
+from tests.soak.system.history import WITNESS, Blackout
+from tests.soak.system.plan import INSTANCES, LARGE_BYTES
+from tests.soak.system.sites import HUB
 
 AIM_TIMEOUT_S = 4.0
 POLL_INTERVAL_S = 0.05
 SHORT_OUTAGES_S = (0.0, 1.0, 5.0, 12.0)
 # With "expiry", caches retain messages for 20 s and stores for 40 s.
 LONG_OUTAGES_S = (30.0, 55.0)
+# The last outlasts the default `storage.work_retention`.
+SHUTDOWNS_S = (2 * 3_600.0, 9 * 3_600.0, 23 * 3_600.0, 30 * 3_600.0)
+ADOPTION_TIMEOUT_S = 15.0
 # A new replica waits 2 s for keepers, so these end before, during and after its first calls.
 RECOVERY_TIMES_S = (0.3, 1.0, 2.2, 2.6, 3.5)
 
@@ -32,7 +36,7 @@ class Blackouts:
         """Run one or two blackouts, and restart or crash the named keeper."""
         plan, rng = self._plan, self._rng
         kinds = [name for name in ("all_stop", "all_crash") if name in plan]
-        if not kinds and ("expiry" in plan or "keeper_faults" in plan):
+        if not kinds and plan.features & {"expiry", "keeper_faults", "adoption"}:
             kinds = ["all_stop"]
         if len(kinds) == 1 and rng.random() < 0.4:
             kinds *= 2
@@ -42,7 +46,9 @@ class Blackouts:
             is_long = "expiry" in plan and number == 0
             down_s = rng.choice(LONG_OUTAGES_S if is_long else SHORT_OUTAGES_S)
             await self._aim()
-            await self._random_blackout(down_s, is_graceful=kind == "all_stop")
+            await self._random_blackout(
+                down_s, is_first=number == 0, is_graceful=kind == "all_stop"
+            )
         if "keeper" in plan:
             await self._restart_keeper("archive", rng.uniform(0.0, 3.0))
 
@@ -66,7 +72,7 @@ class Blackouts:
             await asyncio.sleep(0.2 * rng.random() ** 2)
         self._history.counts[f"blackouts at a {moment}"] += 1
 
-    async def _random_blackout(self, down_s, *, is_graceful):
+    async def _random_blackout(self, down_s, *, is_first, is_graceful):
         rng = self._rng
         blackout = await self.begin(is_graceful=is_graceful)
         restarts = []
@@ -74,6 +80,8 @@ class Blackouts:
             roles = ("api", "api", "archive") if "keeper" in self._plan else ("api",)
             for _ in range(rng.randint(1, 2)):
                 restarts.append(self._restart_keeper(rng.choice(roles), rng.uniform(0.0, down_s)))
+        if "adoption" in self._plan and is_first:
+            restarts.append(self.scale_in())
         keepers_return = self._deployment.spawn(gather(restarts))  # perhaps after the replicas
         await asyncio.sleep(down_s)
         if rng.random() < 0.3:
@@ -84,6 +92,67 @@ class Blackouts:
             await starts
         await self.end(blackout)
         await keepers_return
+
+    async def long_outage(self, down_s=None):
+        """Publish during a blackout, and then leave all nodes down, which costs no CPU time."""
+        deployment, rng = self._deployment, self._rng
+        down_s = down_s or rng.choice(SHUTDOWNS_S)
+        await self._publish_everywhere(5)
+        blackout = await self.begin(is_graceful=not self._crashes())
+        await self._publish_everywhere(10)
+        await asyncio.sleep(10.0)
+        processes = list(deployment.nodes)
+        steady = [each for each in processes if each.name in (HUB, WITNESS)]
+        others = [each for each in processes if each not in steady]
+        await gather([self._end(each, is_graceful=not self._crashes()) for each in others])
+        await gather([deployment.stop(each) for each in steady])
+        deployment.is_up.clear()
+        await asyncio.sleep(down_s)
+        deployment.is_up.set()
+        self._history.counts["hours without any node"] += round(down_s / 3_600.0)
+        starts = []
+        for process in processes:
+            starts.append(deployment.spawn(deployment.start(process.name)))
+            await asyncio.sleep(0.01)
+        await gather(starts)
+        await self._publish_everywhere(3)
+        await asyncio.sleep(rng.choice((1.0, 12.0)))
+        await self.end(blackout)
+
+    async def _publish_everywhere(self, count):
+        publishers = self._deployment.serving("api")
+        await gather([self._workload.burst(each, count, 0.05) for each in publishers])
+
+    async def scale_in(self):
+        """End an instance that has jobs. Its sibling may crash while it adopts them."""
+        deployment, rng = self._deployment, self._rng
+        while not all(deployment.process(name) in deployment.running("api") for name in INSTANCES):
+            await asyncio.sleep(POLL_INTERVAL_S)
+        process = deployment.process(rng.choice(INSTANCES))
+        await self._workload.burst(process, 10)
+        if not process.is_serving:
+            await self.scale_in()
+            return
+        if self._crashes():
+            await deployment.crash(process)
+        else:
+            await deployment.stop(process)
+            if process.crashed_at < inf:  # the crash restarts it
+                return
+        heir = await deployment.moment("adoption", ADOPTION_TIMEOUT_S)
+        for _ in range(rng.randrange(40)):  # an adoption takes no time, only iterations of the loop
+            await asyncio.sleep(0)
+        if heir and heir.is_serving and self._crashes():
+            self._history.counts["crashes at an adoption"] += 1
+            await deployment.crash(heir)
+            await deployment.start(heir.name)
+        if rng.random() < 0.3:
+            await deployment.start(process.name)
+
+    def _crashes(self):
+        """Decide whether a process crashes instead of stopping."""
+        may_crash = "all_crash" in self._plan or "crashes" in self._plan
+        return may_crash and self._rng.random() < 0.5
 
     async def begin(self, *, is_graceful):
         """Stop or crash all replicas, and return the `Blackout` once they are gone."""
@@ -134,8 +203,7 @@ class Blackouts:
         if not (keepers := deployment.serving(role)):
             return
         process = rng.choice(keepers)
-        may_crash = "all_crash" in self._plan or "crashes" in self._plan
-        if may_crash and rng.random() < 0.5:
+        if self._crashes():
             await deployment.crash(process)
         else:
             await deployment.stop(process)

@@ -14,6 +14,9 @@
    is ready and reachable, unless the caller stops first.
 7. An exemption names an event, the nodes that it touched and a period (exemptions.py). Its uses
    are counted, and a graceful plan may use none for a fault.
+8. A declared job is handled or listed as failed if its publisher's disk returns, with no exemption.
+   The list is true, a retry runs only in its group, and `OutboxFull` means that the outbox was
+   nearly full and that nothing was sent (declared.py).
 
 Secrecy has no exemptions.
 """
@@ -23,7 +26,7 @@ from math import inf
 
 import attrs
 
-from tests.soak.system import events, keepers, losses, order, waits
+from tests.soak.system import declared, events, keepers, losses, order, waits
 from tests.soak.system.exemptions import RECOVERY_S, Finding, first_use
 from tests.soak.system.history import GROUP, SPREAD_S
 from tests.soak.system.sites import has_path, serves_requests
@@ -52,11 +55,15 @@ def stranded_job(history, sample):
     if "durable" not in history.plan or not replicas:
         return None
     gone_at = max(min(each.closed_at, each.crashed_at + RECOVERY_S) for each in replicas)
-    retention_s = history.plan.retention_s(sample.process.name)
+    name = sample.process.name
+    gone_at = max(gone_at, sample.process.ready_at)
+    retention_s = history.plan.work_retention_s(name)
     for sent in losses.owed_to(history, GROUP):
         calls = history.calls_of(GROUP, sent)
         if (
-            sent.publisher is sample.process
+            sent.publisher.name == name
+            and sample.process in keepers.processes_of(history, name, sent)
+            and not keepers.adoptions_of(history, name, sent.began_at)
             and max(gone_at, sent.accepted_at) + 2 * keepers.RECOVERY_S < sample.at
             and sample.at < sent.began_at + retention_s - SPREAD_S
             and not any(call.started_at < sample.at for call in calls)
@@ -164,6 +171,13 @@ CHECKS = (
     losses.check_dead_letters,
     losses.check_reports,
     losses.check_gaps,
+    declared.check_kept,
+    declared.check_listed,
+    declared.check_unlisted,
+    declared.check_alarm,
+    declared.check_retries,
+    declared.check_refusals,
+    declared.check_limit,
     order.check_once,
     order.check_no_duplicates,
     order.check_exclusion,

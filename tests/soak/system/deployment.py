@@ -13,7 +13,9 @@ from tests.rigs import inside
 from tests.rigs.topology import allow_if
 from tests.soak.system.disk import Disk
 from tests.soak.system.history import REJOIN_S, WITNESS, HealthSample, Partition, Process
+from tests.soak.system.instances import Instances
 from tests.soak.system.pauses import Pauses, owned_by
+from tests.soak.system.plan import INSTANCES, SMALL_OUTBOX
 from tests.soak.system.policies import Policies
 from tests.soak.system.renewal import Renewal
 from tests.soak.system.sites import HUB, has_path
@@ -34,18 +36,20 @@ class Recorder(Delegate):
         self._deployment.trace.add_event(f"{self._process.name} delivers {message.id}")
         if "number" not in message.headers:
             return
-        number = int(message.headers["number"])
         history = self._deployment.history
+        sent = history.sent_of(message)
         history.plaintext_holders[message.id].add(self._process.identity)
         if "dead-letter.id" in message.headers:
-            history.sources[message.id] = history.sent[number]
+            history.sources[message.id] = sent
         else:
-            self._process.arrivals.setdefault(number, self._deployment.now())
+            self._process.arrivals.setdefault(sent.number, self._deployment.now())
 
     def on_loss(self, loss):
         self._deployment.trace.add_event(f"{self._process.name} reports {loss}")
         is_running = self._process in self._deployment.nodes
-        if loss.is_final and is_running and self._process.role != "spy":
+        role = self._process.role
+        is_other_group = role == WITNESS and loss.reason.startswith("group_dropped_")
+        if loss.is_final and is_running and role != "spy" and not is_other_group:
             self._process.losses.append((self._deployment.now(), loss.reason, loss.count))
             self._deployment.log(f"{self._process.name} reports {loss.count} {loss.reason}")
 
@@ -55,6 +59,7 @@ class Deployment:
 
     Attributes:
         has_started: whether the initial nodes are ready.
+        is_up: cleared while all nodes are down, so that no task of the rig needs to poll.
         nodes: the node of each process that has not ended.
         patches: undone when the run ends.
         before_start, after_start, before_stop, before_crash, before_end: functions to call with a
@@ -69,6 +74,8 @@ class Deployment:
         self.directory = directory
         self.policies = Policies(history, directory)
         self.has_started = False
+        self.is_up = asyncio.Event()
+        self.is_up.set()
         self.nodes = {}
         self.stores = {}
         self.before_start = []
@@ -87,6 +94,7 @@ class Deployment:
             self.patches.enter_context(self.pauses.installed())
             self.after_start.append(self.pauses.add)
         self.renewal = Renewal(self) if "renewal" in self.plan else None
+        self.instances = Instances(self) if "adoption" in self.plan else None
         if self.plan.has_hub:
             allow_if(net, partial(has_path, self.plan))
 
@@ -151,6 +159,8 @@ class Deployment:
         return process
 
     async def _start(self, name):
+        if name in INSTANCES:
+            await self.instances.lock_directory(name)
         process = Process(name, self.now())
         node = self._make_node(process)
         self.history.processes.append(process)
@@ -199,18 +209,22 @@ class Deployment:
             policy = Policy.from_toml(policy.read_text(), "policy", quic.node_id)  # saves polling
         if self.plan.has_store(name) and name not in self.stores:
             kind = Disk if "durable" in self.plan else MemoryStore
-            self.stores[name] = kind(retention_s=self.plan.store_retention_s)
+            limits = {"messages_max": SMALL_OUTBOX} if self.plan.has_small_store(name) else {}
+            self.stores[name] = kind(retention_s=self.plan.store_retention_s, **limits)
+        storage = {
+            "config": self.plan.config,
+            "store": self.stores.get(name),
+            "state_dir": self.directory / name if "maps" in self.plan else None,
+        }
         seed_count = 1 if self.plan.has_hub else 3  # the hub comes first
         return Node(
             quic,
-            self.plan.config,
             listen=environ["PLUMTREE_LISTEN"],
             seeds=[seed for seed in environ["PLUMTREE_SEEDS"].split(",")[:seed_count] if seed],
             instance=environ.get("PLUMTREE_INSTANCE"),
             delegate=Recorder(self, process),
             policy=policy,
-            store=self.stores.get(name),
-            state_dir=self.directory / name if "maps" in self.plan else None,
+            **self.instances.storage if name in INSTANCES else storage,
         )
 
     def _has_joined(self, node):

@@ -4,6 +4,13 @@ from plumtree_quic import MemoryStore
 from plumtree_quic.store.contract import Committed
 
 
+def _unless_crashed(write):
+    def guarded(disk, *arguments, **options):
+        return disk._next_ticket() if disk._has_crashed else write(disk, *arguments, **options)
+
+    return guarded
+
+
 class Disk(MemoryStore):
     """A durable store that commits each write in the next iteration of the event loop."""
 
@@ -11,20 +18,27 @@ class Disk(MemoryStore):
     _post = None
     _has_crashed = False
 
+    put_ledger = _unless_crashed(MemoryStore.put_ledger)
+    forget_ledger = _unless_crashed(MemoryStore.forget_ledger)
+    put_outbox_row = _unless_crashed(MemoryStore.put_outbox_row)
+    forget_outbox_rows = _unless_crashed(MemoryStore.forget_outbox_rows)
+    put_outbox_value = _unless_crashed(MemoryStore.put_outbox_value)
+    forget_outbox_value = _unless_crashed(MemoryStore.forget_outbox_value)
+
+    def open(self, decode, now_ms):
+        self._has_crashed = False
+        return super().open(decode, now_ms)
+
     def attach(self, post, on_commit):
         super().attach(post, on_commit)
         self._post = post
-        self._has_crashed = False
 
     def crash(self):
-        """Keep the ledgers as they are, although the aborted node still shuts down."""
+        """Keep the ledgers and the outbox as they are, although the aborted node shuts down."""
         self._has_crashed = True
-
-    def put_ledger(self, name, data):
-        return self._next_ticket() if self._has_crashed else super().put_ledger(name, data)
 
     def _next_ticket(self):
         ticket = super()._next_ticket()
-        if self._on_commit is not None:
+        if self._on_commit is not None and not self._has_crashed:
             self._post(lambda: self._on_commit and self._on_commit(Committed(ticket)))
         return ticket

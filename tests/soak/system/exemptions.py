@@ -13,7 +13,7 @@ import attrs
 
 from tests.soak.system import events, keepers
 from tests.soak.system.history import ALWAYS, GROUP, SPREAD_S, WITNESS, Event
-from tests.soak.system.plan import LARGE_BYTES
+from tests.soak.system.plan import INSTANCES, LARGE_BYTES
 from tests.soak.system.sites import HUB, has_path
 
 # The figures of the manual.
@@ -22,6 +22,7 @@ REPEATED_AFTER_STOP_S = 1.0  # "about half a second's worth"
 REPEATED_AFTER_CRASH_S = 5.0
 FIFO_WAIT_S = 5.0  # for an unresponsive neighbor, before the first message of a process
 FAILURES_BEFORE_POISON = 3
+ADOPTION_S = 10.0
 # Rule 4 allows 45 s instead of 15 s after a fault, and two minutes more for poison suspects.
 RECOVERY_S = 30.0
 SUSPECTS_S = 120.0
@@ -105,7 +106,7 @@ def uses_for_loss(history, consumer, sent):
 def _ends_before_spreading(history, publisher, published_at):
     """Yield the faults that kept a message on its publisher for as long as that had it."""
     last = history.processes_of(publisher.name)[-1] if publisher.role != "worker" else publisher
-    has_store = history.plan.has_store(publisher.name)
+    has_store = history.plan.stores_for_peers(publisher.name)
     if publisher.crashed_at < published_at + SPREAD_S and (not has_store or last.ended_at < inf):
         yield events.crash_of(publisher)
     for partition in events.partitions_of(history, [publisher]):
@@ -265,6 +266,14 @@ def dead_letter_did_not_spread(history, receivers, sent):
 
 
 @excuses("given up")
+def call_has_a_bug(history, sent):
+    """The last attempt raised, and the group has no dead-letter topic."""
+    for call in history.failed_calls(sent):
+        event = Event("failing call", [call.process.name], call.started_at, call.ended_at)
+        yield event, ("messages_failed", "kept_dropped")
+
+
+@excuses("given up")
 def last_replica_stopped(history, sent):
     """The message was in the final backlog, waited for a gap or a key, or arrived too late."""
     replicas = history.processes_of(GROUP)
@@ -280,7 +289,7 @@ def last_replica_stopped(history, sent):
         yield Event("no replica", [each.name for each in final], first_stop_at, inf), ABANDONED
 
 
-@excuses("given up")
+@excuses("given up", "listed")
 def no_replica_can_read_it(history, sent):
     """The replicas that remain were granted `read` after it was published."""
     staying = [each for each in history.processes_of(GROUP) if each.served_until == inf]
@@ -289,7 +298,7 @@ def no_replica_can_read_it(history, sent):
         yield Event("denial", [each.name for each in staying], sent.began_at, inf), UNREADABLE
 
 
-@excuses("given up")
+@excuses("given up", "listed")
 def blamed_for_three_failures(history, sent):
     """Three replicas crashed, or were cut off and had not returned, since it was published."""
     if not (calls := history.calls_of(GROUP, sent)):
@@ -310,8 +319,8 @@ def blamed_for_three_failures(history, sent):
 
 
 @excuses("not kept")
-def every_keeper_lapsed(history, sent):
-    """No keeper of a durable group's message still had it when it next reached a replica."""
+def no_copy_of_undeclared_job(history, sent):
+    """Each keeper lacked a store, a path or the key, or `storage.work_retention` had passed."""
     if "durable" not in history.plan:
         return
     replicas = history.processes_of(GROUP)
@@ -386,6 +395,23 @@ def resent_by_a_returning_peer(history, receivers, sent):
                 yield partition
 
 
+def _forgetful_restarts(history, receivers, sent):
+    """Yield the downtimes of all nodes, if a FIFO reader has no store and the publisher has one."""
+    plan = history.plan
+    is_forgetful = receivers[0].role == "reader" and not plan.has_store(receivers[0].name)
+    if "fifo" in plan and is_forgetful and plan.has_store(sent.publisher.name):
+        for downtime in events.downtimes_of(history, history.processes_of(WITNESS)):
+            yield attrs.evolve(downtime, kind="long downtime")
+
+
+@excuses("overdue")
+def no_checkpoint_survived(history, receivers, sent):
+    """After all nodes were down, a reader cannot tell whether its predecessor had a message."""
+    for downtime in _forgetful_restarts(history, receivers, sent):
+        if sent.began_at < downtime.began_at:
+            yield downtime
+
+
 @excuses("rejection")
 def signer_is_revoked(history, process, at):
     """Nodes reject what a revoked identity has signed, and it is disconnected from them."""
@@ -436,6 +462,17 @@ def group_was_split(history, first, second):
         )
         if is_affected and (has_changed or duration_s >= history.plan.config.suspicion_timeout):
             yield partition
+
+
+@excuses("overlap")
+def unreadable_job_was_kept(history, first, second):
+    """A replica cannot see the key of a job that it declined, and waits only 2 s for its keeper."""
+    kept, later = sorted((first, second), key=lambda call: call.sent.began_at)
+    replica = later.process
+    if replica.identity not in history.audiences.get(kept.sent.id, [replica.identity]):
+        for blackout in keepers.blackouts_after(history, kept.sent):
+            if blackout.overlaps(replica.started_at, kept.started_at):
+                yield Event("denial", [replica.name], blackout.began_at, kept.ended_at)
 
 
 @excuses("repeat")
@@ -576,6 +613,7 @@ def _predecessors(history, sent):
         for each in history.sent
         if each.publisher.name == sent.publisher.name
         and each is not sent
+        and each.refused_at == inf
         and (each.position < sent.position if each.id else each.began_at <= sent.began_at)
     ]
 
@@ -703,6 +741,13 @@ def behind_a_gap_or_key(history, receivers, sent):
 
 
 @excuses("wait")
+def behind_a_forgotten_process(history, receivers, sent):
+    """FIFO waits for the gap of `no_checkpoint_survived`."""
+    for downtime in _forgetful_restarts(history, receivers, sent):
+        yield attrs.evolve(downtime, ended_at=downtime.ended_at + history.plan.cache_ttl_s)
+
+
+@excuses("wait")
 def poison_suspects_ran_alone(history, receivers, sent):
     """After a second failure of a replica, the jobs that it had taken over run alone."""
     if receivers[0].role == "worker":
@@ -719,6 +764,25 @@ def publisher_was_down(history, receivers, sent):
         is_kept = receivers[0].role == "worker" and keepers.blackouts_after(history, sent)
         if is_cut_off or is_kept:
             yield from events.downtimes_of(history, history.processes_of(sent.publisher.name))
+
+
+@excuses("wait")
+def waited_for_adoption(history, receivers, sent):
+    """The instance that had the job was down, and its sibling had not yet run for 10 s."""
+    name = sent.publisher.name
+    if name not in INSTANCES or receivers[0].role != "worker":
+        return
+    heirs = history.processes_of(keepers.sibling_of(name))
+    for old in keepers.processes_of(history, name, sent):
+        due = ((max(old.ended_at, each.ready_at) + ADOPTION_S, each) for each in heirs)
+        adopted_at = min((at for at, heir in due if at < heir.served_until), default=inf)
+        later = [each.ready_at for each in history.processes_of(name)]
+        back_at = min((at for at in later if old.ended_at < at), default=inf)
+        if old.ended_at < inf:
+            yield attrs.evolve(events.end_of(old), ended_at=min(adopted_at, back_at))
+    if keepers.adoptions_of(history, name, sent.began_at):
+        yield from events.downtimes_of(history, heirs)
+        yield from recovering_from_fault(history, heirs)
 
 
 # --- a node is not healthy ------------------------------------------------------------------------
@@ -758,6 +822,15 @@ def key_is_lost(history, sample, reason):
 
 
 @excuses("health")
+def job_has_just_failed(history, sample, reason):
+    """The operator has yet to see it."""
+    first, last = sample.at - SPREAD_S, sample.at + SPREAD_S
+    for each in history.resolutions if "failed" in reason else ():
+        if each.process is sample.process and first < each.began_at < last:
+            yield Event("failing call", [each.process.name], first, last)
+
+
+@excuses("health")
 def member_was_not_replaced(history, sample, reason):
     """Fewer replicas run than before a crash, so one is still missing."""
     replicas = history.processes_of(GROUP)
@@ -778,8 +851,8 @@ def network_has_no_path(history, sample, reason):
 
 
 @excuses("no alarm")
-def keeper_never_met_a_replica(history, sample, sent):
-    """A keeper learns of a group only from a live replica."""
+def nobody_remembers_the_group(history, sample, sent):
+    """The keeper could reach neither a replica, nor a member that had seen one."""
     name = sample.process.name
     processes = keepers.processes_of(history, name, sent)
     if not has_path(history.plan, name, "worker"):

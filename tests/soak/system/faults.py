@@ -8,7 +8,7 @@ the witness or the hub, and always leave a replica that has the backlog.
 import asyncio
 from math import inf
 
-from tests.soak.system.plan import BANDWIDTH, DISRUPTIONS, LARGE_BYTES
+from tests.soak.system.plan import BANDWIDTH, DISRUPTIONS, LARGE_BYTES, SMALL_OUTBOX
 from tests.soak.system.policies import CHANGING_READERS, NEW_READER, make_version
 
 TARGET_ROLES = ("api", "reader", "worker")
@@ -72,6 +72,7 @@ class Faults:
             "new_readers": self.add_new_reader,
             "relapses": self._relapse,
             "bandwidth": self._saturate,
+            "full_outbox": self._fill_outbox,
         }
         choices = [action for name in repeated if name in plan for action in repeated[name]]
         actions = choices + [single[name] for name in single if name in plan]
@@ -219,6 +220,10 @@ class Faults:
         if process and process.is_serving and self._is_expendable(process):
             self._history.counts["aimed at a long call"] += 1
             await self.restart(process, 1.0)
+
+    async def _fill_outbox(self):
+        if publishers := self._deployment.running("api"):
+            await self._workload.burst(self._rng.choice(publishers), SMALL_OUTBOX + 10)
 
     async def scale_to_zero(self):
         """Stop all replicas, together or in turn."""

@@ -97,6 +97,9 @@ class Sent:
         work_s: how long a replica's call takes.
         failures: the number of attempts that raise.
         is_poison: whether it crashes the replica that runs it.
+        is_buggy: whether every attempt of a replica raises. Other subscribers can handle it.
+        original: the message that `retry_failed` has published again as this one.
+        refused_at: when `broadcast` raised `OutboxFull`.
     """
 
     number: int
@@ -110,12 +113,19 @@ class Sent:
     work_s: float = 0.0
     failures: int = 0
     is_poison: bool = False
+    is_buggy: bool = False
+    original: "Sent | None" = None
+    refused_at: float = inf
 
     def __str__(self):
         return (
             f"message {self.number} ({self.topic}, key {self.key}, {self.size} B, "
             f"seq {self.id and self.id.seq} of {self.publisher.name} at {self.began_at:.3f})"
         )
+
+    @property
+    def is_job(self):
+        return self.topic.startswith("orders.")
 
     @property
     def position(self):
@@ -171,6 +181,27 @@ class HealthSample:
     at: float
     reasons: tuple[str, ...]
     is_final: bool = True
+
+
+@attrs.define(eq=False)
+class Listing:
+    """The result of `Node.failed`, with the reasons why the node was not healthy at the time."""
+
+    process: Process
+    at: float
+    jobs: list[Sent]
+    reasons: tuple[str, ...] = ()
+
+
+@attrs.define(eq=False)
+class Resolution:
+    """A retry or a discard of a failed job. `ended_at` is when the call returned."""
+
+    sent: Sent
+    process: Process
+    began_at: float
+    ended_at: float = inf
+    is_retry: bool = False
 
 
 @attrs.define(eq=False)
@@ -245,6 +276,8 @@ class History:
             to maps, and the chunks of a large message. Loss reports count those too.
         calls: by consumer and message number, in the order in which they started.
         dead_letters: the error in each dead letter, by consumer and message number.
+        other_group: the messages for which the witness's own group has called its function.
+        adoptions: when an instance opened the store of its sibling, which the event names.
         audiences: the identities that may read each private message, by its ID.
         sources: the message that each dead letter repeats, by the dead letter's ID.
         keys: the keys of each private message, by its ID, with the readers at the time of their
@@ -269,6 +302,10 @@ class History:
     dead_letters: dict[tuple[str, int], str] = attrs.field(factory=dict)
     partitions: list[Partition] = attrs.field(factory=list)
     blackouts: list[Blackout] = attrs.field(factory=list)
+    listings: list[Listing] = attrs.field(factory=list)
+    resolutions: list[Resolution] = attrs.field(factory=list)
+    other_group: list[Sent] = attrs.field(factory=list)
+    adoptions: list[Event] = attrs.field(factory=list)
     confirmations: list[Confirmation] = attrs.field(factory=list)
     requests: list[Request] = attrs.field(factory=list)
     map_writes: list[MapWrite] = attrs.field(factory=list)
@@ -290,6 +327,13 @@ class History:
     def add_call(self, call):
         self.calls[call.process.consumer][call.sent.number].append(call)
 
+    def sent_of(self, message):
+        """Return the record of a message that has a number. A retry has that of its original."""
+        sent = self.sent[int(message.headers["number"])]
+        if "replay.id" not in message.headers or "dead-letter.id" in message.headers:
+            return sent
+        return next(each for each in self.sent if each.original is sent and each.id == message.id)
+
     def calls_of(self, consumer, sent):
         return self.calls[consumer].get(sent.number, [])
 
@@ -303,6 +347,10 @@ class History:
     def consumers(self):
         roles = ("worker", "reader", "witness")
         return sorted({process.consumer for process in self.processes if process.role in roles})
+
+    def failed_calls(self, sent):
+        """Return the calls after which the group has dropped a job without a dead letter."""
+        return list(filter(self.is_final, self.calls_of(GROUP, sent))) if sent.is_buggy else []
 
     def is_final(self, call):
         """Whether a call completes its message: it returned, or its last attempt raised."""

@@ -1,7 +1,8 @@
 """What the keepers of a durable group promise for a message, derived from a `History`.
 
 A keeper carries a message through a fault if it still has it when it next reaches a working
-replica. Otherwise it has a `Lapse`, and only a lapse of every keeper excuses a loss.
+replica. Otherwise it has a `Lapse`, and only a lapse of every keeper excuses a loss. A
+publisher that declares the group has none.
 """
 
 from math import inf
@@ -11,7 +12,7 @@ import attrs
 from plumtree_quic.proto.keepers.kept_group import CALL_TIMEOUT_S
 from tests.soak.system import events
 from tests.soak.system.history import GROUP, SPREAD_S, WITNESS
-from tests.soak.system.plan import ARCHIVE
+from tests.soak.system.plan import ARCHIVE, INSTANCES
 from tests.soak.system.sites import has_path
 
 # The time that a keeper needs to find a ready replica, and to hand over its messages.
@@ -36,6 +37,23 @@ def keepers_of(history, sent):
     return [sent.publisher.name, *([ARCHIVE] if "keeper" in history.plan else [])]
 
 
+def is_declared(history, sent):
+    """Whether a job's publisher has declared the group, and its disk is in use at the end."""
+    return history.plan.declares(sent.publisher.name) and any(
+        each.identity == sent.publisher.identity and each.ended_at == inf
+        for each in history.processes
+    )
+
+
+def sibling_of(name):
+    return INSTANCES[1 - INSTANCES.index(name)]
+
+
+def adoptions_of(history, name, since=0.0):
+    """Return the adoptions of an instance's store after this time."""
+    return [each for each in history.adoptions if name in each.names and since < each.began_at]
+
+
 def processes_of(history, name, sent):
     """Return the processes of a keeper that can have had the message."""
     if not history.plan.has_store(name):
@@ -44,7 +62,14 @@ def processes_of(history, name, sent):
 
 
 def absences_of(history, name):
-    """Yield the periods in which a keeper was down, or cut off from a replica."""
+    """Yield the periods in which a keeper, or its adopter, was down or cut off from a replica."""
+    yield from _own_absences(history, name)
+    for adoption in adoptions_of(history, name)[:1]:
+        later = _own_absences(history, sibling_of(name))
+        yield from ((first, last) for first, last in later if adoption.began_at < last)
+
+
+def _own_absences(history, name):
     processes = history.processes_of(name)
     for old, new in zip(processes, [*processes[1:], None], strict=True):
         if (stopped_at := min(old.stopping_at, old.crashed_at)) < inf:
@@ -85,6 +110,8 @@ def handed_over_at(history, name, since, duration_s=RECOVERY_S):
 def lapse_of(history, name, sent, since):
     """Return why a keeper may not have offered a message after `since`, or None if it must."""
     plan = history.plan
+    if name == sent.publisher.name and is_declared(history, sent):
+        return None
     if not has_path(plan, name, "worker"):
         return Lapse("no path")
     processes = processes_of(history, name, sent)
@@ -96,7 +123,7 @@ def lapse_of(history, name, sent, since):
     ):
         return Lapse("lost keys")
     needed_until = handed_over_at(history, name, since)
-    expires_at = sent.began_at + plan.retention_s(name)
+    expires_at = sent.began_at + plan.work_retention_s(name)
     ended_at = inf if plan.has_store(name) else min(processes[0].stopping_at, processes[0].ended_at)
     lost_at = min(expires_at, ended_at)
     if lost_at > needed_until:
@@ -119,12 +146,24 @@ def was_handed_over(history, sent, stopping_at):
 
 
 def knows_group(history, name, processes, at):
-    """Whether a keeper had met a replica by then. It cannot count a loss before that."""
+    """Whether a keeper had met a replica by then, or the witness, which remembers the group."""
+    if history.plan.declares(name):
+        return True
     if history.plan.has_store(name):
         met_at = history.processes_of(name)[0].ready_at
     else:  # it asks once it has published
         met_at = min(each.began_at for each in history.sent if each.publisher is processes[0])
-    return handed_over_at(history, name, met_at, MEETING_S) < at
+    if handed_over_at(history, name, met_at, MEETING_S) < at:
+        return True
+    for partition in events.partitions_of(history, processes):
+        if partition.overlaps(met_at, met_at + MEETING_S):
+            met_at = partition.ended_at
+    return any(
+        witness.ready_at < replica.ready_at + MEETING_S < min(met_at, replica.served_until)
+        and met_at + MEETING_S < min(at, witness.served_until)
+        for witness in history.processes_of(WITNESS)
+        for replica in history.processes_of(GROUP)
+    )
 
 
 def is_away(history, name, first, last):

@@ -33,6 +33,8 @@ def check_delivery(history):
         for sent in reversed(owed_to(history, consumer)):
             if is_settled(history, consumer, sent):
                 continue
+            if consumer == GROUP and keepers.is_declared(history, sent):
+                continue  # see declared.py
             found = list(uses_for_loss(history, consumer, sent))
             calls = ", ".join(map(str, history.calls_of(consumer, sent))) or "none"
             text = f"{consumer} lacks {sent}; calls: {calls}"
@@ -86,12 +88,13 @@ def reportable(history, process, at, reason, counted):
     receivers = [each for each in history.processes if each.name == process.name]
     is_about_jobs = reason.startswith(JOB_PREFIXES)
     for sent in history.sent if is_about_jobs else history.sent + history.unnumbered:
-        if sent.began_at > at or sent in counted:
+        if sent.began_at > at or sent in counted or sent.refused_at < inf:
             continue
         if is_about_jobs:
             use = _use_for_job(history, process, sent)
         elif reason in UNFINISHED:
-            is_lost = sent.number >= 0 and not is_settled(history, process.consumer, sent)
+            is_owed = sent.number >= 0 and (sent.is_job or process.role == WITNESS)
+            is_lost = is_owed and not is_settled(history, process.consumer, sent)
             use = next(uses_for_loss(history, process.consumer, sent), None) if is_lost else None
         elif reason != "order_late" and _has_arrived(receivers, sent, at):
             use = None
@@ -113,7 +116,7 @@ def _use_for_gap(history, receivers, sent):
 
 def _use_for_job(history, process, sent):
     is_holder = process.role == "worker" or process.name in keepers.keepers_of(history, sent)
-    if not (is_holder and sent.topic.startswith("orders.")):
+    if not (is_holder and sent.is_job) or history.plan.declares(process.name):
         return None
     if sent.accepted_at == inf:
         # Its chunks do not show that `broadcast()` failed, so a fault that held up some will do.
@@ -147,7 +150,8 @@ def check_gaps(history):
             candidates = (
                 sent
                 for sent in history.sent + history.unnumbered
-                if sent.publisher.name == gap.origin.name and (sent.id is None or _is_in(gap, sent))
+                if sent.publisher.name == gap.origin.name and sent.refused_at == inf
+                if sent.id is None or _is_in(gap, sent)
             )
             found = (_use_for_gap(history, receivers, sent) for sent in candidates)
             use = next(filter(None, found), None)
@@ -165,13 +169,15 @@ def owed_to(history, consumer):
     if consumer in history.revoked:
         return []
     ready_at = min(process.ready_at for process in processes)
+    if consumer == GROUP and "declared" in history.plan:
+        ready_at = 0.0
     last_stop_at = max(process.served_until for process in processes)
     return [
         sent
         for sent in history.sent
         if ready_at <= sent.began_at
         and sent.accepted_at < last_stop_at
-        and (consumer == WITNESS or sent.topic.startswith("orders."))
+        and (consumer == WITNESS or sent.is_job)
         and (consumer == GROUP or consumer in history.audiences.get(sent.id, [consumer]))
         and not any(
             denial.overlaps(sent.began_at, sent.began_at)

@@ -1,18 +1,22 @@
 """The features that a seed selects, and the settings that follow from them."""
 
+from math import inf
 from random import Random
 
 import attrs
 
 from plumtree_quic import PlumtreeConfig
-from plumtree_quic.config import SyncConfig
+from plumtree_quic.config import StorageConfig, SyncConfig
 
-STORE_RETENTION_S = 3_600.0
+STORE_RETENTION_S = StorageConfig().retention
+WORK_RETENTION_S = 86_400.0  # the default, unless the store's retention is lower than its own
+SMALL_OUTBOX = 50  # messages
 LARGE_BYTES = (200_000, 1 << 20, 3 << 20)
 BANDWIDTH = 2e6  # bytes per second
 RETRIES = 2
 READER_CONCURRENCY = 10
 ARCHIVE = "archive"  # the named keeper
+INSTANCES = ("api-web#1", "api-web#2")  # publishers that share a state directory
 
 
 @attrs.frozen
@@ -102,9 +106,9 @@ FEATURES = {
         excludes=("sites", "groups", "many_nodes"),  # replicas need links to each other
     ),
 }
-# These are drawn last, and only for seeds that have a group. The rest need the first.
+# These are drawn last, and only for seeds that have a group. Each follows those that it needs.
 DURABLE_FEATURES = {
-    "durable": Feature(0.35, "the group is durable", needs=("groups",)),
+    "durable": Feature(0.5, "the group is durable", needs=("groups",)),
     "keeper": Feature(0.35, "a named keeper with a store", needs=("durable",)),
     "receipts": Feature(0.6, "publishers call accepted_by()", needs=("durable",)),
     "all_stop": Feature(0.6, "all replicas stop, and are replaced", needs=("durable",)),
@@ -123,17 +127,41 @@ DURABLE_FEATURES = {
         needs=("durable",),
         excludes=("old_backlog", "many_nodes"),
     ),
+    "long_outage": Feature(
+        0.3,
+        "the replicas, and then all nodes, are down for up to 30 hours",
+        needs=("durable",),
+        excludes=("old_backlog", "many_nodes"),
+    ),
+    "declared": Feature(
+        0.6,
+        "publishers have a store, and call keep_for()",
+        needs=("durable",),
+        excludes=("sites",),  # a keeper needs a link to a replica
+    ),
+    "full_outbox": Feature(0.4, f"outboxes of {SMALL_OUTBOX} messages", needs=("declared",)),
+    "failed_jobs": Feature(
+        0.7,
+        "jobs that fail, and are retried or discarded",
+        needs=("declared",),
+        excludes=("dead_letters",),
+    ),
+    "adoption": Feature(
+        0.5,
+        "one of two instances stops while no replica runs, and the other adopts its work",
+        needs=("declared",),
+        excludes=("old_backlog", "maps"),  # maps.py needs a state directory for each name
+    ),
 }
 FEATURES |= DURABLE_FEATURES
 # The features that break an assumption of rule 1; see checks.py.
 FAULTS = (
     *DISRUPTIONS,
     *("dead_letters", "scale_to_zero", "all_crash", "keeper_faults", "expiry"),
+    *("long_outage", "failed_jobs", "adoption"),
     *("policies", "own_policies", "new_readers", "sites", "star"),
 )
-# These break it together with "all_stop": while no replica runs, a keeper must run, and each job
-# must be within its retention.
-KEEPER_LAPSES = ("restarts", "drain", "old_backlog")
+KEEPER_RESTARTS = ("restarts", "drain")
 
 
 @attrs.frozen
@@ -186,15 +214,40 @@ class Plan:
     def store_retention_s(self):
         return 40.0 if "expiry" in self else STORE_RETENTION_S
 
+    @property
+    def publisher_names(self):
+        names = [f"api-{number + 1}" for number in range(self.publishers)]
+        return [names[0], *INSTANCES] if "adoption" in self else names
+
+    def declares(self, name):
+        """Whether a node calls `keep_for`."""
+        return "declared" in self and name.startswith("api")
+
     def has_store(self, name):
         """Whether a node has a store. The replicas of a durable group never have one."""
         if "durable" in self and name.startswith("worker"):
             return False
-        return "stores" in self or name == ARCHIVE
+        return "stores" in self or name == ARCHIVE or self.declares(name)
+
+    def has_small_store(self, name):
+        """Whether a node's outbox, and therefore its store, holds only `SMALL_OUTBOX` messages."""
+        return "full_outbox" in self and self.declares(name)
+
+    def stores_for_peers(self, name):
+        """Whether peers can count on a node's store for its messages."""
+        return self.has_store(name) and not self.has_small_store(name)
 
     def retention_s(self, name):
-        """How long a node retains a message, for its peers or as a keeper."""
-        return self.store_retention_s if self.has_store(name) else self.cache_ttl_s
+        """How long a node retains a message for its peers."""
+        return self.store_retention_s if self.stores_for_peers(name) else self.cache_ttl_s
+
+    def work_retention_s(self, name):
+        """How long a keeper retains a job."""
+        if self.declares(name):
+            return inf
+        if not self.has_store(name):
+            return self.cache_ttl_s
+        return self.store_retention_s if "expiry" in self else WORK_RETENTION_S
 
     @property
     def config(self):
@@ -240,13 +293,25 @@ def select_features(seed, forced=(), without=()):
     return selected
 
 
+def leaves_jobs_unkept(features):
+    """Whether these routine features together break an assumption of rule 1.
+
+    While no replica runs, a keeper must run. One without a store must still have each job cached.
+    """
+    has_stores = "stores" in features or "declared" in features
+    has_expired = "old_backlog" in features and not has_stores
+    return "all_stop" in features and (has_expired or not features.isdisjoint(KEEPER_RESTARTS))
+
+
 def select_graceful_features(seed, forced=(), without=()):
     without = [*without, *FAULTS]
-    if with_needs(forced).intersection(KEEPER_LAPSES):
-        without.append("all_stop")
-    elif "all_stop" in select_features(seed, forced, without):
-        without += KEEPER_LAPSES
-    return select_features(seed, forced, without)
+    features = select_features(seed, forced, without)
+    if leaves_jobs_unkept(features):
+        features = select_features(seed, forced, [*without, *KEEPER_RESTARTS])
+    if leaves_jobs_unkept(features):
+        unwanted = [*KEEPER_RESTARTS, "old_backlog"] if "all_stop" in forced else ["all_stop"]
+        features = select_features(seed, forced, [*without, *unwanted])
+    return features
 
 
 def make_plan(seed, forced=(), without=(), *, is_graceful=False):

@@ -10,9 +10,10 @@ import attrs
 
 from plumtree_quic.testing import cluster, run_in_virtual_time
 from tests.rigs.virtual_time import START_TIME
-from tests.soak.system import checks, losses, renewal
+from tests.soak.system import checks, declared, losses, renewal
 from tests.soak.system.blackouts import Blackouts
 from tests.soak.system.deployment import Deployment
+from tests.soak.system.failed_jobs import Operator
 from tests.soak.system.faults import Faults
 from tests.soak.system.history import GROUP, REJOIN_S, WITNESS, History
 from tests.soak.system.maps import maps_of
@@ -62,6 +63,7 @@ class System:
         self.maps = maps_of(self.deployment)
         self.faults = Faults(self.deployment, self.workload, self.secrecy)
         self.blackouts = Blackouts(self.deployment, self.workload)
+        self.operator = Operator(self.deployment)
         self._renewing = None
 
     async def start(self):
@@ -71,7 +73,7 @@ class System:
         if plan.has_hub:
             await deployment.start(HUB)
         await deployment.start(WITNESS)
-        names = [f"api-{number + 1}" for number in range(plan.publishers)]
+        names = plan.publisher_names
         names += [f"reader-{number + 1}" for number in range(plan.readers)]
         names += [f"bystander-{number + 1}" for number in range(plan.bystanders)]
         if plan.has_spy:
@@ -106,6 +108,7 @@ class System:
             for publisher in deployment.serving("api"):
                 await self.workload.burst(publisher, 5)
         deployment.log("the faults have ended")
+        self.operator.resolved_share = 1.0
         self.workload.max_work_s = 0.05  # idle nodes cost CPU time too
         for publisher in deployment.serving("api"):  # only a later message reveals a gap
             await self.workload.publish(publisher, topic="news", size=20)
@@ -119,13 +122,15 @@ class System:
     async def _until_handled(self):
         history = self.history
         active_at = self.deployment.now()
-        while self._is_group_busy() or not all(
-            finding.use for finding in losses.check_delivery(history)
-        ):
+        while self._is_group_busy() or self._is_any_missing():
             active_at = max([active_at, *(call.started_at for call in history.all_calls(GROUP))])
             if self.deployment.now() > active_at + PATIENCE_S:
                 break
             await asyncio.sleep(5.0)
+
+    def _is_any_missing(self):
+        checks = (losses.check_delivery, declared.check_kept)
+        return not all(finding.use for check in checks for finding in check(self.history))
 
     def _is_group_busy(self):
         return any(call.outcome == "running" for call in self.history.all_calls(GROUP))
@@ -136,6 +141,8 @@ async def random_script(system):
     plan, deployment = system.plan, system.deployment
     if "old_backlog" in plan:
         await system.age_backlog()
+    if "long_outage" in plan:
+        await system.blackouts.long_outage()
     network_faults = system.faults.degrade_network()
     background = []
     if system.secrecy is not None:
@@ -186,7 +193,7 @@ def run(plan, script=random_script, on_trace_line=None):
     with tempfile.TemporaryDirectory() as directory, trace.recording_frames():
         try:
             run_in_virtual_time(
-                main(Path(directory)), seed=plan.seed, timeout=6 * 3_600.0, start_time=start_time
+                main(Path(directory)), seed=plan.seed, timeout=36 * 3_600.0, start_time=start_time
             )
         except Exception as error:
             violations.append(("the run ends", "".join(traceback.format_exception(error))))
@@ -203,9 +210,15 @@ def count(history):
     counts["requests"] = len(history.requests)
     counts["loss reports"] = sum(len(process.losses) for process in history.processes)
     counts["dead letters"] = len(history.dead_letters)
+    counts["adoptions"] = len(history.adoptions)
+    listed = {each.sent for each in history.resolutions}
     for consumer in history.consumers():
         for sent in losses.owed_to(history, consumer):
-            counts["handled" if losses.is_settled(history, consumer, sent) else "lost"] += 1
+            if losses.is_settled(history, consumer, sent):
+                counts["handled"] += 1
+            else:
+                is_listed = consumer == GROUP and sent in listed
+                counts["listed as failed" if is_listed else "lost"] += 1
     for calls in history.calls[GROUP].values():
         counts["repeated"] += max(0, sum(map(history.is_final, calls)) - 1)
     return counts

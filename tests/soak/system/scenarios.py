@@ -8,7 +8,7 @@ import attrs
 from plumtree_quic.messages.keys import RelayedGrant
 from tests.rigs.private import filter_frames
 from tests.soak.system.history import ALWAYS, GROUP
-from tests.soak.system.plan import Plan, with_needs
+from tests.soak.system.plan import INSTANCES, SMALL_OUTBOX, Plan, with_needs
 from tests.soak.system.policies import PRIVATE_TOPICS, PUBLIC_TOPIC
 from tests.soak.system.sites import HUB
 
@@ -427,3 +427,54 @@ async def keeper_returns(system):
 async def named_keeper(system):
     """All replicas crash, and then a publisher without a store. A named keeper stays."""
     await crash_publisher_in_blackout(system)
+
+
+# --- a declared group -----------------------------------------------------------------------------
+
+SMALL_SHOP = {"publishers": 1, "readers": 0, "replicas": 1}
+
+
+@scenario("declared private keys fifo", **SMALL_SHOP)
+async def down_for_days(system):
+    """Jobs are published while no replica runs, and then all nodes are down for 30 hours."""
+    await system.blackouts.long_outage(30 * 3_600.0)
+
+
+@scenario("durable stores", **SMALL_SHOP)
+async def down_for_hours(system):
+    """The same without a declaration, for 23 hours."""
+    await system.blackouts.long_outage(23 * 3_600.0)
+
+
+@scenario("durable", **SMALL_SHOP)
+async def publisher_starts_in_outage(system):
+    """A publisher without a store runs only while there is no replica, and reports its losses."""
+    deployment = system.deployment
+    await asyncio.sleep(5.0)
+    blackout = await system.blackouts.begin(is_graceful=True)
+    await system.faults.restart(deployment.process("api-1"), 1.0)
+    await system.workload.burst(deployment.process("api-1"), 5, 1.0)
+    await system.faults.restart(deployment.process("api-1"), 1.0)
+    await system.blackouts.end(blackout)
+
+
+@scenario("full_outbox failed_jobs private", **SMALL_SHOP)
+async def outbox_of_failed_jobs(system):
+    """The outbox fills with jobs that fail. They are retried or discarded while it is full."""
+    publisher = system.deployment.process("api-1")
+    system.operator.resolved_share = 0.0
+    await system.workload.burst(publisher, SMALL_OUTBOX + 5, is_buggy=True)
+    await asyncio.sleep(20.0)
+    await system.faults.restart(publisher, 1.0)
+    system.operator.resolved_share = 0.3
+    await asyncio.sleep(15.0)
+    await system.workload.burst(system.deployment.process("api-1"), 10)
+
+
+@scenario("adoption private keys fifo", **SMALL_SHOP)
+async def fewer_instances(system):
+    """An instance stops while no replica runs, and its sibling adopts its jobs."""
+    blackout = await system.blackouts.begin(is_graceful=True)
+    await system.workload.burst(system.deployment.process(INSTANCES[1]), 10)
+    await system.deployment.stop(system.deployment.process(INSTANCES[1]))
+    await system.blackouts.end(blackout)

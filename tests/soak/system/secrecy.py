@@ -5,9 +5,10 @@ shows none of them, so this module uses the nodes' internals.
 """
 
 import asyncio
+import itertools
 
 from plumtree_quic import MessageId, wire
-from plumtree_quic.messages.keys import KeyReply, KeyRequest, RelayedGrant
+from plumtree_quic.messages.keys import KeyHandover, KeyReply, KeyRequest, RelayedGrant
 from plumtree_quic.wire.keys import read_grant
 from tests.rigs import inside
 from tests.soak.system.history import Event
@@ -69,6 +70,9 @@ class Secrecy:
         def admit_frame(link, peer, frame, now):
             if type(frame) is KeyReply:
                 self._search(process, frame.grant, f"frames from {peer.name}")
+            elif type(frame) is KeyHandover:
+                for key in frame.keys:
+                    self._search(process, key.grant, f"frames from {peer.name}")
             elif type(frame) is RelayedGrant:
                 self._search(process, frame.ciphertext, f"relayed frames from {peer.name}")
             return admit(link, peer, frame, now)
@@ -94,13 +98,23 @@ class Secrecy:
             if topic not in readers:
                 continue
             message_id = MessageId(node.id, bundle.epoch, seq)
-            audience = history.audiences.setdefault(message_id, set(readers[topic]))
-            audience &= readers[topic]  # the policy can change between two chunks
+            allowed = readers[topic].intersection(*self._audiences_before_retry(message_id))
+            audience = history.audiences.setdefault(message_id, set(allowed))
+            audience &= allowed  # the policy can change between two chunks
             if key_ids.get(topic):
                 ref = (bundle.origin, key_ids[topic])
-                history.keys[message_id][ref] = readers[topic]
+                history.keys[message_id][ref] = allowed
                 history.counts["keys"] += ref not in self._secrets
                 self._secrets[ref] = read_grant(driver.keyring.get(ref).grant).secret
+
+    def _audiences_before_retry(self, message_id):
+        """Yield the audience of the job that this message retries, if it is a retry."""
+        history = self._history
+        for sent in history.sent if history.resolutions else ():
+            if sent.original is not None and sent.id == message_id:
+                resolved = (each.sent for each in reversed(history.resolutions))
+                job = next(each for each in resolved if sent.original in (each, each.original))
+                yield history.audiences[job.id]
 
     def _search(self, process, data, place):
         for ref, secret in self._secrets.items():
@@ -116,7 +130,10 @@ class Secrecy:
         if store is not None:
             for key in store._topic_keys.values():
                 self._search(process, key.grant, "store")
-            if any(SECRET in stored.bundle.raw for stored in store._fifo):
+            for value in store._outbox.values.values():
+                self._search(process, value, "outbox")
+            bundles = itertools.chain(store._fifo, *store._outbox._streams.values())
+            if any(SECRET in stored.bundle.raw for stored in bundles):
                 self._history.violations.append(("secret", f"{process.name} stores plaintext"))
 
     def _note_keyless(self, process, node):
@@ -145,6 +162,7 @@ class Secrecy:
                     if name == process.name:
                         self._note_denial(history.own_denials[name, topic], name)
             await asyncio.sleep(POLICY_POLL_S)
+            await deployment.is_up.wait()
 
     def _note_denial(self, denials, name):
         """Extend the latest denial to the next poll, or begin one at the previous poll."""

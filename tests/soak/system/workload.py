@@ -3,7 +3,8 @@
 - The "api" nodes publish orders on shared keys, and send requests.
 - The "worker" nodes are the replicas of a group.
 - "reader-1" iterates over a subscription, and "reader-2" has a subscriber with keys and retries.
-- The witness reads everything, including results and dead letters.
+- The witness reads everything, including results and dead letters. With "failed_jobs", it is also
+  the only replica of a second group.
 """
 
 import asyncio
@@ -14,6 +15,8 @@ from functools import partial
 from math import inf
 from unittest import mock
 
+import attrs
+
 from plumtree_quic import (
     Gap,
     LinkError,
@@ -21,6 +24,7 @@ from plumtree_quic import (
     NodeClosed,
     NodeId,
     NotCovered,
+    OutboxFull,
     PlumtreeError,
     wire,
 )
@@ -38,14 +42,17 @@ FLOOD_PAYLOAD = bytes(16_000)
 LARGE_SHARE = 0.02
 FLAKY_SHARE = 0.04
 DOOMED_SHARE = 0.02
+BUGGY_SHARE = 0.06
+REFAILING_SHARE = 0.25  # of the retries of a failed job
 CONFIRMED_SHARE = 0.3
+OTHER_GROUP = "shipping"
 REPLICAS = "/node/worker*"
 MAX_TRAFFIC_S = 60.0  # limits the cost of a run in which a node never becomes ready
 
 
 def payload_of(sent):
     prefix = SECRET if sent.topic in PRIVATE_TOPICS else b""
-    return (prefix + b"%d" % sent.number).ljust(sent.size, b".")
+    return (prefix + b"%d" % (sent.original or sent).number).ljust(sent.size, b".")
 
 
 def key_of(message):
@@ -109,15 +116,22 @@ class Workload:
         )
         self._history.sent.append(sent)
         node = self._deployment.nodes.get(process)
-        if node is not None:
-            headers = {"number": str(sent.number), "key": sent.key}
-            with contextlib.suppress(NodeClosed), owned_by(process):
+        if node is None:
+            return sent
+        headers = {"number": str(sent.number), "key": sent.key}
+        try:
+            with owned_by(process):
                 receipt = await node.broadcast(payload_of(sent), sent.topic, headers=headers)
                 sent.id = receipt.id
                 sent.accepted_at = self._now()
-                is_eligible = "receipts" in plan and sent.topic.startswith("orders.")
+                is_eligible = "receipts" in plan and sent.is_job
                 if is_eligible and self._receipt_rng.random() < CONFIRMED_SHARE:
                     self._deployment.spawn(self._confirm(sent, receipt))
+        except OutboxFull:
+            sent.refused_at = self._now()
+            self._history.counts["refused by a full outbox"] += 1
+        except NodeClosed:
+            pass
         return sent
 
     async def _confirm(self, sent, receipt):
@@ -154,8 +168,12 @@ class Workload:
             self._history.unnumbered.append(sent)
             return sent
 
-        def build_bundle(*arguments, **options):
-            bundle = build(*arguments, **options)
+        def build_bundle(first, messages, traces=(), headers=(), *arguments, **options):
+            bundle = build(first, messages, traces, headers, *arguments, **options)
+            for start, end, packed in headers if first == bundle.chunk_range[0] else ():
+                for seq in range(first + start, first + end + 1):
+                    message_id = MessageId(node.id, bundle.epoch, seq)
+                    self._note_id(process, message_id, wire.read_headers(packed))
             for seq, topic in enumerate(wire.topics_of(bundle), bundle.first):
                 if bundle.chunk_count > 1:
                     # The first chunk announces the numbers of all, even if the rest is never sent.
@@ -169,6 +187,29 @@ class Workload:
 
         signer.build_bundle = build_bundle
 
+    def _note_id(self, process, message_id, headers):
+        """Record a message that was signed, whether or not its `broadcast` returns."""
+        if "number" not in headers or "dead-letter.id" in headers:
+            return
+        history = self._history
+        sent = history.sent[int(headers["number"])]
+        if "replay.id" in headers:
+            if (headers["replay.id"], headers.get("replay.group")) != (str(sent.id), GROUP):
+                history.violations.append(("intact", f"the retry of {sent} has {headers}"))
+            sent = attrs.evolve(
+                sent,
+                number=len(history.sent),
+                publisher=process,
+                began_at=self._now(),
+                accepted_at=inf,
+                is_buggy=self._rng.random() < REFAILING_SHARE,
+                original=sent,
+            )
+            history.sent.append(sent)
+            sent.id = message_id
+        elif "declared" in self._plan:
+            sent.id = message_id
+
     def _random_traits(self):
         plan, rng = self._plan, self._rng
         traits = {"size": 20, "work_s": self.work_s * rng.uniform(0.5, 1.5)}
@@ -178,6 +219,8 @@ class Workload:
             traits["failures"] = rng.randint(1, plan.retries)
         if "dead_letters" in plan and rng.random() < DOOMED_SHARE:
             traits["failures"] = ALWAYS
+        if "failed_jobs" in plan:
+            traits["is_buggy"] = rng.random() < BUGGY_SHARE
         return traits
 
     async def burst(self, process, count, interval_s=0.0, **traits):
@@ -250,6 +293,10 @@ class Workload:
         elif process.role == "witness":
             witness = self._record if "threads" in plan else self._witness
             node.subscriber(None, partial(witness, process), on_gap=options["on_gap"])
+            if "failed_jobs" in plan:
+                node.subscriber(ORDERS, self._ship, group=OTHER_GROUP)
+        elif plan.declares(process.name):
+            node.keep_for(GROUP, topics=ORDERS, replicas=REPLICAS)
         elif process.role == "spy":
             node.subscriber(None, partial(self._witness, process))
         if "rpc" in plan and serves_requests(plan, process):
@@ -266,7 +313,7 @@ class Workload:
         self._deployment.spawn(self._read(process, node.subscribe(ORDERS, **options)))
 
     def _begin(self, process, message):
-        sent = self._history.sent[int(message.headers["number"])]
+        sent = self._history.sent_of(message)
         is_intact = (message.topic, message.payload) == (sent.topic, payload_of(sent))
         if not is_intact or sent.id not in (None, message.id):
             self._history.violations.append(("intact", f"{process.name} got a changed {sent}"))
@@ -304,6 +351,9 @@ class Workload:
     async def _witness(self, process, message):
         self._record(process, message)
 
+    async def _ship(self, message):
+        self._history.other_group.append(self._history.sent_of(message))
+
     def _record(self, process, message):
         if message.topic == DEAD_LETTERS:
             self._on_dead_letter(process, message)
@@ -315,7 +365,7 @@ class Workload:
             return  # `check_secrecy` knows whether it may have this one
         consumer = NodeId.parse(message.origin).name
         consumer = GROUP if consumer.startswith("worker") else consumer
-        number = int(message.headers["number"])
+        number = self._history.sent_of(message).number
         self._history.dead_letters[consumer, number] = message.headers["dead-letter.error"]
 
     async def _handle(self, process, message):
@@ -343,7 +393,7 @@ class Workload:
         if is_replica and sent.is_poison:
             self._deployment.announce("poison", process)
             await asyncio.sleep(3_600.0)
-        if call.attempt <= sent.failures:
+        if call.attempt <= sent.failures or (is_replica and sent.is_buggy):
             return "failed"
         if is_replica and "results" in self._plan:
             result = await self.publish(process, topic="results", size=20)
