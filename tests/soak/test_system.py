@@ -117,7 +117,7 @@ def test_saturated_links_keep_every_invariant_among_many_features():
     assert outcome.counts["saturations"]
 
 
-@pytest.mark.parametrize("seed", rest_slow([2, 39, 12, 40, 74], quick=2))
+@pytest.mark.parametrize("seed", rest_slow([2, 39, 12, 40, 74]))
 def test_durable_seed_keeps_every_invariant(seed):
     outcome = run(make_plan(seed, ["durable"], without=["threads"]))
     assert_passed(outcome)
