@@ -99,3 +99,11 @@ async def test_durable_group_recovers_its_backlog():
     system = groups.with_options(configured("plumtree-durable"), engine="aioquic")
     result = await groups.recover(1_000, 2, system)
     assert result.lost == 0
+
+
+def test_baseline_runs_only_the_groups_that_it_has(tmp_path):
+    (keepers := tmp_path / "plumtree_quic/node/keepers").mkdir(parents=True)
+    (keepers / "keeper.py").touch()
+    names = ("plumtree-stored", "plumtree-durable", "plumtree-declared")
+    assert [report.can_run(tmp_path, configured(each)) for each in names] == [True, True, False]
+    assert all(report.can_run(run.ROOT, configured(each)) for each in names)
