@@ -154,7 +154,7 @@ class Service:
             *("uvicorn", "tests.soak.charges_web:app", "--uds=web.sock", "--no-access-log"),
             f"--workers={worker_count}",
             # A worker that is killed during a health check is replaced only after this time.
-            f"--timeout-worker-healthcheck={self.plan.timeout_s / 4:.0f}",
+            f"--timeout-worker-healthcheck={self.plan.timeout_s / 2:.0f}",
             listen=self._addresses[0],
             instance="auto",
             state_dir="state",
@@ -192,16 +192,22 @@ class Service:
         """Return the workers of the current server that have imported the application."""
         pids = []
         for path in (self.directory / "workers").iterdir():
-            with contextlib.suppress(ProcessLookupError):
+            try:
                 if os.getpgid(int(path.name)) == self.server.pid:
                     pids.append(int(path.name))
+            except ProcessLookupError:
+                path.unlink()  # before the PID is reused
         return sorted(pids)
 
     async def _wait_for_workers(self, without=()):
-        deadline = time.monotonic() + self.plan.timeout_s
+        """Wait for as long as uvicorn makes progress."""
+        last_pids = None
         while len(pids := self.worker_pids()) != self.worker_count or set(pids) & set(without):
             self.check_running()
-            if time.monotonic() > deadline:
+            if pids != last_pids:
+                last_pids = pids
+                deadline = time.monotonic() + self.plan.timeout_s
+            elif time.monotonic() > deadline:
                 raise PlumtreeError(f"uvicorn has not started {self.worker_count} workers")
             await asyncio.sleep(POLL_S)
 
