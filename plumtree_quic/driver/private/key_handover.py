@@ -106,6 +106,7 @@ class DeadLetterKeys:
             for topic in handed.topics:
                 self._keyring.add_topic(key, topic)
         else:
+            # The topics are unsigned. Adding them would let a peer block the release of a held key.
             key = held
         policy = self._admission.policy
         private_topic = next(filter(policy.is_private_topic, key.topics), None)
