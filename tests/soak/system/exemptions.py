@@ -396,17 +396,19 @@ def resent_by_a_returning_peer(history, receivers, sent):
 
 
 def _forgetful_restarts(history, receivers, sent):
-    """Yield the downtimes of all nodes, if a FIFO reader has no store and the publisher has one."""
+    """Yield the downtimes of all nodes, for a FIFO reader and a publisher with a store."""
     plan = history.plan
-    is_forgetful = receivers[0].role == "reader" and not plan.has_store(receivers[0].name)
-    if "fifo" in plan and is_forgetful and plan.has_store(sent.publisher.name):
+    if "fifo" in plan and receivers[0].role == "reader" and plan.has_store(sent.publisher.name):
         for downtime in events.downtimes_of(history, history.processes_of(WITNESS)):
             yield attrs.evolve(downtime, kind="long downtime")
 
 
-@excuses("overdue")
+@excuses("overdue", "repeated gap")
 def no_checkpoint_survived(history, receivers, sent):
-    """After all nodes were down, a reader cannot tell whether its predecessor had a message."""
+    """After all nodes were down, a reader cannot tell whether its predecessor had a message.
+
+    Its store does not help, because the record of an absent publisher expires within minutes.
+    """
     for downtime in _forgetful_restarts(history, receivers, sent):
         if sent.began_at < downtime.began_at:
             yield downtime
@@ -742,9 +744,13 @@ def behind_a_gap_or_key(history, receivers, sent):
 
 @excuses("wait")
 def behind_a_forgotten_process(history, receivers, sent):
-    """FIFO waits for the gap of `no_checkpoint_survived`."""
+    """FIFO waits for the gap of `no_checkpoint_survived`. A restart begins that wait again."""
     for downtime in _forgetful_restarts(history, receivers, sent):
-        yield attrs.evolve(downtime, ended_at=downtime.ended_at + history.plan.cache_ttl_s)
+        ended_at = downtime.ended_at + history.plan.cache_ttl_s
+        for process in receivers:
+            if downtime.ended_at < process.ready_at < ended_at:
+                ended_at = process.ready_at + history.plan.cache_ttl_s
+        yield attrs.evolve(downtime, ended_at=ended_at)
 
 
 @excuses("wait")

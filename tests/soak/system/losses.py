@@ -97,7 +97,8 @@ def reportable(history, process, at, reason, counted):
             is_lost = is_owed and not is_settled(history, process.consumer, sent)
             use = next(uses_for_loss(history, process.consumer, sent), None) if is_lost else None
         elif reason != "order_late" and _has_arrived(receivers, sent, at):
-            use = None
+            is_gap = reason == "order_gaps"
+            use = first_use("repeated gap", history, receivers, sent) if is_gap else None
         else:
             use = _use_for_gap(history, receivers, sent)
         if use is not None:

@@ -114,6 +114,8 @@ class Workload:
             self._now(),
             **self._random_traits() | traits,
         )
+        if "full_outbox" in plan:  # the publishers' stores must hold all chunks
+            sent.size = min(sent.size, LARGE_BYTES[0])
         self._history.sent.append(sent)
         node = self._deployment.nodes.get(process)
         if node is None:
