@@ -1,6 +1,6 @@
 """Time and memory per job in a durable group's backlog, by its size, with real processes.
 
-    python -m benchmarks.outbox --jobs 10000 100000    about five minutes
+    python -m benchmarks.outbox --jobs 10000 100000    about ten minutes
     python -m benchmarks.outbox --jobs 100000 1000000 --groups declared --patterns mixed
 
 A publisher with an SQLite store goes through these phases:
@@ -13,6 +13,7 @@ A publisher with an SQLite store goes through these phases:
 The patterns are:
 
     plain    nothing else is published, and every job succeeds
+    single   like plain, but jobs are published one at a time, so each has its own bundle
     mixed    a message on another topic follows each job, every third job fails, and the first one
              runs until all others have finished
     stalled  like mixed, but a replica that finishes nothing runs during keep, and crashes while the
@@ -41,12 +42,12 @@ from benchmarks.backlog import Suspicions, make_node
 from benchmarks.cleanup import clean_exit
 from benchmarks.compare import report
 from benchmarks.processes import Supervisor, read_line, supervise
-from plumtree_quic import GiveUp, Message, Node, PlumtreeConfig, SqliteStore, StorageConfig, system
+from plumtree_quic import GiveUp, Message, Node, PlumtreeConfig, SqliteStore, StorageConfig
 from plumtree_quic.node.application import ApplicationStatus
 from plumtree_quic.security.certs import DevCa
 
 GROUPS = ("declared", "undeclared")
-PATTERNS = ("plain", "mixed", "stalled")
+PATTERNS = ("plain", "single", "mixed", "stalled")
 SIZE = 100
 IN_FLIGHT = 500
 CONCURRENCY = 10
@@ -67,8 +68,12 @@ class Run:
     pattern: str
     jobs: int
 
+    @property
+    def is_mixed(self) -> bool:
+        return self.pattern in ("mixed", "stalled")
+
     def fails(self, number: int) -> bool:
-        return self.pattern != "plain" and number % 3 == 1
+        return self.is_mixed and number % 3 == 1
 
 
 @attrs.frozen
@@ -82,6 +87,12 @@ class Phase:
 
 
 # --- the child processes --------------------------------------------------------------------------
+
+
+def peak_rss_mb() -> float:
+    """Unlike `getrusage`, this does not start at the peak of the parent process."""
+    status = Path("/proc/self/status").read_text()
+    return int(status.partition("VmHWM:")[2].split()[0]) / 1_000
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -106,7 +117,7 @@ class Child:
             await getattr(self, method)()
             state = {
                 "cpu_s": time.process_time(),
-                "memory_mb": system.peak_rss_mb(),
+                "memory_mb": peak_rss_mb(),
                 "stall_s": self.stall_s,
                 "suspected": self.suspicions.members,
             }
@@ -157,12 +168,13 @@ class Publisher(Child):
         await until(lambda: any(e.replicas for e in ApplicationStatus(self.node).kept_groups()))
 
     async def keep(self) -> None:
-        for first in range(0, self.run.jobs, IN_FLIGHT):
+        step = 1 if self.run.pattern == "single" else IN_FLIGHT
+        for first in range(0, self.run.jobs, step):
             calls = []
-            for number in range(first, min(first + IN_FLIGHT, self.run.jobs)):
+            for number in range(first, min(first + step, self.run.jobs)):
                 payload = number.to_bytes(4, "big") + os.urandom(SIZE - 4)
                 calls.append(self.node.broadcast(payload, "charges"))
-                if self.run.pattern != "plain":
+                if self.run.is_mixed:
                     calls.append(self.node.broadcast(b"", "audit"))
             await asyncio.gather(*calls)
         await until(lambda: self._pending() == self.run.jobs)
@@ -200,7 +212,7 @@ class Replica(Child):
     async def _work(self, message: Message) -> None:
         number = int.from_bytes(message.payload[:4], "big")
         self.calls[number] += 1
-        if self.name == "first" or (number == 0 and self.run.pattern != "plain"):
+        if self.name == "first" or (number == 0 and self.run.is_mixed):
             await self.is_released.wait()
         if self.run.fails(number):
             raise GiveUp
