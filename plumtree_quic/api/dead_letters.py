@@ -22,6 +22,8 @@ SUBSCRIBER_HEADER = "dead-letter.subscriber"
 """Lets a subscriber whose topics include its `dead_letter` recognize its own dead letters."""
 REPLAY_GROUP_HEADER = "replay.group"
 """Names the only group that handles a message. Other groups finish it without a call."""
+LETTER_GROUP_HEADER = "dead-letter.replay.group"
+"""The same for a dead letter, whose REPLAY_GROUP_HEADER belongs to the original message."""
 # These limits keep the headers below 1,024 bytes.
 MAX_ID_BYTES = 255
 _MAX_ERROR_CHARACTERS = 64
@@ -77,7 +79,12 @@ def retry_headers(job: Message, group: str) -> dict[str, str]:
     """Return the headers with which a group's failed job is published again."""
     headers = job.headers
     if SOURCE_TOPIC_HEADER in headers:
-        return dict(headers)  # a dead letter's `replay.` headers describe the original message
+        # A dead letter's `replay.` headers describe the original message.
+        try:
+            wire.pack_headers(merged := {**headers, LETTER_GROUP_HEADER: group})
+        except PlumtreeError:
+            return dict(headers)
+        return merged
     count = headers.get("replay.count", "0")
     return {
         **headers,
@@ -90,8 +97,20 @@ def retry_headers(job: Message, group: str) -> dict[str, str]:
 def is_for_other_group(message: Message, group: str) -> bool:
     """Whether a message is the retry of another group's job."""
     headers = message.headers
-    # The dead letter of a retry has its headers too, but is meant for any group that reads it.
-    return headers.get(REPLAY_GROUP_HEADER, group) != group and SOURCE_TOPIC_HEADER not in headers
+    return headers.get(_group_header(headers), group) != group
+
+
+def without_retry_group(packed: bytes) -> bytes:
+    """Remove what limits a message to one group, so that a handler can pass its headers on."""
+    if REPLAY_GROUP_HEADER.encode() not in packed:
+        return packed
+    headers = wire.read_headers(packed)
+    headers.pop(_group_header(headers), None)
+    return wire.pack_headers(headers)
+
+
+def _group_header(headers: Collection[str]) -> str:
+    return LETTER_GROUP_HEADER if SOURCE_TOPIC_HEADER in headers else REPLAY_GROUP_HEADER
 
 
 def check_room_for_retry(packed: bytes, origin: NodeId, group: str) -> None:

@@ -11,7 +11,7 @@ from plumtree_quic import wire
 from plumtree_quic.config.patterns import PatternTree
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages.groups import OUTBOX_HANDLER, Process
+from plumtree_quic.messages.groups import OUTBOX_PREFIX, Process
 from plumtree_quic.messages.keepers import INQUIRIES_SINCE_MINOR, KEEPERS_SINCE_MINOR, Offer, Shape
 from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.node.groups.parcels import Parcels
@@ -162,10 +162,10 @@ class Offers:
         return any(map(policy.may_relay, filter(None, map(self._live_id, processes))))
 
     def has_outbox(self, stream: Process) -> bool:
-        """Whether the publisher of a stream is live, and keeps declared work."""
+        """Whether the publisher of a stream is live, and has declared this group."""
         member = self._driver.members.get(stream[0])
         handlers = member.record.handlers if member and self._live_id(stream) else ()
-        return OUTBOX_HANDLER in handlers
+        return OUTBOX_PREFIX + self._name in handlers
 
     def is_kept(self, stream: Process, since: tuple[int, int] | None = None) -> bool:
         """Whether a keeper offers these messages again, or reports them, if the group stops.

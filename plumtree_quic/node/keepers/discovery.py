@@ -96,6 +96,7 @@ class Discovery:
     # For each group whose replicas have all left or failed, the warning to log, or "" once it was.
     _deserted: dict[str, str] = attrs.field(factory=dict)
     _is_admitting: bool = False
+    _advertised: set[str] = attrs.field(factory=set)
     _timer: asyncio.TimerHandle | None = None
 
     def start(self, declarations: Collection[Declaration]) -> None:
@@ -116,16 +117,18 @@ class Discovery:
 
     def _begin_admission(self) -> None:
         """Limit declared work, and tell replicas that they can leave it here when they are full."""
-        from plumtree_quic.messages.groups import OUTBOX_HANDLER
+        from plumtree_quic.messages.groups import OUTBOX_PREFIX
 
         assert self.keeper is not None
         if self.keeper.directory.declared and not self._is_admitting:
             self._is_admitting = True
             self._set_admission(self.keeper.admission)
+        for name in sorted(self.keeper.directory.declared.keys() - self._advertised):
+            self._advertised.add(name)
             # Without it, jobs that overflow a replica's backlog are listed as failed.
             with contextlib.suppress(ConfigError):
                 unused = Builtin(lambda _: False, lambda *_: None)
-                self._handlers.add_builtins({OUTBOX_HANDLER: unused})
+                self._handlers.add_builtins({OUTBOX_PREFIX + name: unused})
 
     def watch(self, siblings: Siblings) -> None:
         """Adopt the work of the instances that stop."""

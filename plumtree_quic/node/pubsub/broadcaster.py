@@ -12,7 +12,12 @@ from typing import TYPE_CHECKING, NoReturn, TypeVar
 import attrs
 
 from plumtree_quic import wire
-from plumtree_quic.api.dead_letters import SOURCE_TOPIC_HEADER, replay_filter, replay_headers
+from plumtree_quic.api.dead_letters import (
+    SOURCE_TOPIC_HEADER,
+    replay_filter,
+    replay_headers,
+    without_retry_group,
+)
 from plumtree_quic.api.message import Message
 from plumtree_quic.api.subscribe import Topics
 from plumtree_quic.config.arguments import check_string, check_timeout, check_topic
@@ -128,6 +133,8 @@ class Broadcaster:
         timeout_s = None if timeout is None else check_timeout(timeout)
         packed_trace = wire.pack_trace(check_string("trace", trace)) if trace else b""
         packed_headers = wire.pack_headers(headers) if headers is not None else b""
+        if packed_headers and source is None:
+            packed_headers = without_retry_group(packed_headers)
         send = self._send if self._spans is None else self._send_traced
         if ignores_drain:
             send = partial(send, ignores_drain=True)

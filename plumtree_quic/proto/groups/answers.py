@@ -87,7 +87,9 @@ class Answers:
     def footprint(self, spans: SeqSets[Process]) -> float:
         """Return the cost of what the replica remembers about these streams."""
         states = filter(None, map(self._replica.backlog.streams.get, spans))
-        return sum(STREAM_COST + GAP_COST * len(state.received) for state in states)
+        return sum(
+            STREAM_COST + GAP_COST * (len(each.received) + len(each.declined)) for each in states
+        )
 
     def charge(self, keeper: NodeId, cost: float, now: float) -> None:
         """Note by how much a keeper's bundles have changed the `footprint`."""

@@ -6,16 +6,15 @@ import time
 import pytest
 
 from plumtree_quic import GiveUp, MemoryStore, PlumtreeConfig, wire
-from plumtree_quic.messages.groups import OUTBOX_HANDLER, ForwardedBundle
+from plumtree_quic.messages.groups import ForwardedBundle
 from plumtree_quic.node.groups import offers
-from plumtree_quic.node.rpc.builtins import Builtin
 from plumtree_quic.proto.groups import answers
 from plumtree_quic.security.signatures import SignatureKind
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.durable import Shop, kept, offer, stream_of
 from tests.rigs.private import policy_text, virtual
-from tests.rigs.workers import start
+from tests.rigs.workers import Worker, start
 
 DAY_S = 86_400
 
@@ -35,6 +34,16 @@ def bundle_of(node, first, count=1, *, age_s=0, kind=SignatureKind.BUNDLE):
         sign=signer.signing_function(kind),
     )
     return ForwardedBundle(node.id, signer.chain, bundle.raw)
+
+
+async def publish_retry(node, payload, topic):
+    headers = wire.pack_headers({"replay.group": "billing"})
+    await node._lifecycle.broadcaster._send((payload,), topic, b"", headers, None, None, None)
+
+
+async def fail_once(worker, message):
+    if len(worker.started) == 1:
+        raise GiveUp
 
 
 def earlier_stream(node):
@@ -66,7 +75,7 @@ async def test_retry_runs_only_in_its_group(is_private, padding, tmp_path):
         await audit.start()
         await audit.ready()
         await web.broadcast(b"1", "pay.new", headers={"note": "replay.group"})
-        await web.broadcast(b"2" + b" " * padding, "pay.new", headers={"replay.group": "billing"})
+        await publish_retry(web, b"2" + b" " * padding, "pay.new")
         await web.broadcast(b"3", "pay.new")
         await asyncio.sleep(10)
         assert (shop.calls, sorted(seen)) == ([1, 2, 3], [b"1", b"2", b"3"])
@@ -79,21 +88,45 @@ async def test_retry_runs_only_in_its_group(is_private, padding, tmp_path):
 
 @virtual
 async def test_dead_letter_of_a_retry_reaches_any_group_and_is_replayed_only_to_its_own():
-    async def fail_once(worker, message):
-        if len(worker.started) == 1:
-            raise GiveUp
-
     async with cluster(1) as net:
         billing = await start(net, "billing", group="billing", work=fail_once, dead_letter="dead")
         shipping = await start(net, "shipping", group="shipping")
         triage = await start(net, "triage", "dead", group="triage")
-        await net[0].broadcast(b"job", "orders", headers={"replay.group": "billing"})
+        await publish_retry(net[0], b"job", "orders")
         await asyncio.sleep(3)
         (letter,) = triage.started
         await triage.node.replay(letter, topics="orders")
         await asyncio.sleep(3)
         assert (billing.handled, shipping.started) == ([b"job"], [])
         assert billing.started[-1].headers["replay.group"] == "billing"
+
+
+@virtual
+async def test_message_that_copies_the_headers_of_a_retry_reaches_every_group():
+    async with cluster(1) as net:
+        billing = await start(net, "billing", group="billing")
+        shipping = await start(net, "shipping", group="shipping")
+        await publish_retry(net[0], b"job", "orders")
+        await asyncio.sleep(3)
+        await billing.node.broadcast(b"next", "orders", headers=billing.started[0].headers)
+        await asyncio.sleep(3)
+        assert shipping.handled == [b"next"]
+
+
+@virtual
+async def test_retry_of_a_dead_letter_runs_only_in_its_group():
+    async with cluster(1) as net:
+        node = net.node("billing", store=MemoryStore())
+        node.keep_for("triage", topics="dead", replicas="/node/triage")
+        Worker(node, work=fail_once, dead_letter="dead")
+        await node.start()
+        triage = await start(net, "triage", "dead", durable=True, group="triage", work=fail_once)
+        refunds = await start(net, "refunds", "dead", durable=True, group="refunds")
+        await net[0].broadcast(b"job", "orders")
+        await asyncio.sleep(5)
+        assert await node.retry_failed("triage") == 1
+        await asyncio.sleep(5)
+        assert triage.handled == refunds.handled == [b"job"]
 
 
 # --- offers ---------------------------------------------------------------------------------------
@@ -167,8 +200,7 @@ async def test_full_backlog_leaves_new_work_in_the_outbox(replicas):
     async with cluster(1) as net:
         shop = Shop(net, call_s=0.1, concurrency=1)
         web = await shop.open(store=MemoryStore(retention_s=3_600))
-        marker = Builtin(lambda _: False, lambda *_: None)
-        web._lifecycle.rpc.handlers.add_builtins({OUTBOX_HANDLER: marker})
+        web.keep_for("g", topics="orders", replicas="/node/billing")
         await shop.add(
             replicas, node_options={"config": PlumtreeConfig.lan(group_max_messages=160)}
         )
@@ -178,3 +210,17 @@ async def test_full_backlog_leaves_new_work_in_the_outbox(replicas):
         assert (shop.missing, shop.repeats, +shop.losses) == ([], 0, {})
         assert shop.is_ordered
         assert kept(web).pending == 0
+
+
+@virtual
+async def test_work_is_not_left_to_a_publisher_that_has_declared_only_another_group():
+    async with cluster(1) as net:
+        shop = Shop(net, call_s=10)
+        web = await shop.open()
+        web.keep_for("other", topics="other", replicas="/node/other")
+        (worker,) = await shop.add(
+            1, node_options={"config": PlumtreeConfig.lan(group_max_messages=20)}
+        )
+        await shop.publish(30)
+        await asyncio.sleep(1)
+        assert worker.group.stats().dropped["overflow"] == 10

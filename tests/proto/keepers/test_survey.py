@@ -70,8 +70,9 @@ def small_answers(monkeypatch):
 def test_ranges_visited_per_job_do_not_grow_with_the_backlog(pattern, monkeypatch):
     visited = []
     for name in ("within", "missing", "ranges", "end_of"):
+        original = getattr(Intervals, name)
 
-        def counting(*arguments, method=getattr(Intervals, name)):
+        def counting(*arguments, method=original):
             result = method(*arguments)
             visited.append(1 + (len(result) if isinstance(result, list) else 0))
             return result
