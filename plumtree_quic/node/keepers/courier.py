@@ -65,6 +65,7 @@ class Courier:
                     if (due := group.next_due()) is not None:
                         await self._offer(*target, *due)
                     else:
+                        group.skip_expired(self._archive.available)
                         await self._send(*target, [])
                 except PlumtreeError:
                     group.on_failure(target[0], time.monotonic())

@@ -490,6 +490,18 @@ class KeptGroup:
                 finished += spans if is_recorded else ledger.dropped.missing(stream, spans)
         return sorted(finished)
 
+    def skip_expired(self, available: Callable[[Process], Intervals]) -> None:
+        """Move a leaving target's barriers past the messages that the keeper no longer has.
+
+        An offer would do that, but such a target takes none.
+        """
+        visit = self._visit
+        if visit is None or not (visit.session.is_leaving and visit.barriers):
+            return
+        for stream, last in visit.due.items():
+            if (first := available(stream).lowest or last + 1) > 1:
+                visit.session.offered[stream].add(1, first - 1)
+
     def on_put_off(self, stream: Process, now: float) -> None:
         """Note that the target has not taken the bundles of a stream."""
         if self._visit is not None:

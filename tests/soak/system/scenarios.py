@@ -390,6 +390,20 @@ async def kept_messages_expire(system):
     await black_out(system, 35.0, is_graceful=True)
 
 
+@scenario("expiry keys", publishers=2, readers=0, replicas=1)
+async def stop_during_recovery(system):
+    """Replacements stop at once, while one keeper still counts expired jobs as pending."""
+    deployment, workload = system.deployment, system.workload
+    await workload.burst(deployment.process("api-2"), 2, 0.5)
+    blackout = await system.blackouts.begin(is_graceful=True)
+    await workload.burst(deployment.process("api-2"), 50, 0.5, key="1")
+    await workload.burst(deployment.process("api-1"), 2, 0.5, key="1")
+    replicas = [await deployment.launch(f"worker#brief{number}") for number in (1, 2)]
+    await asyncio.sleep(1.0)
+    await asyncio.gather(*map(deployment.stop, replicas))
+    await system.blackouts.end(blackout)
+
+
 @scenario("durable private", **DURABLE_SHOP)
 async def key_lost_in_recovery(system):
     """While the replacements start, a publisher crashes before anybody has its message's key."""
