@@ -463,3 +463,13 @@ def test_extra_wait_also_covers_an_epoch_that_the_queue_has_not_seen():
     assert release(14.0) == []
     assert queue.put(origin, 2, 1, 1, ["between"], 14.0, (1, 1)) == ["between"]
     assert (asked, queue.late) == ({(origin, 3, 2)}, 0)
+
+
+@pytest.mark.parametrize("last", [2, 4])
+def test_expired_origin_that_returns_with_its_store_leaves_a_gap_only_for_what_was_missed(last):
+    rig = Rig()
+    rig.put(1, 2)
+    rig.queue.remove_origin(A)
+    at_once = seqs(rig.put(1, epoch=2, previous=(1, last)))
+    later = seqs(rig.advance(HOLD_S))
+    assert (at_once, later) == (([1], []) if last == 2 else ([], [MissingRange(A, 1, 3, 4), 1]))
