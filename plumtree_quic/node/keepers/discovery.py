@@ -8,7 +8,6 @@ Without durable groups, none of that code is loaded.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import re
 import time
@@ -125,10 +124,17 @@ class Discovery:
             self._set_admission(self.keeper.admission)
         for name in sorted(self.keeper.directory.declared.keys() - self._advertised):
             self._advertised.add(name)
-            # Without it, jobs that overflow a replica's backlog are listed as failed.
-            with contextlib.suppress(ConfigError):
+            try:
                 unused = Builtin(lambda _: False, lambda *_: None)
                 self._handlers.add_builtins({OUTBOX_PREFIX + name: unused})
+            except ConfigError as error:
+                logger.warning(
+                    "replicas cannot see that group %r is declared, so the jobs that overflow "
+                    "their backlog will be listed as failed: %s",
+                    name,
+                    error,
+                    extra={"event": "group.unkept"},
+                )
 
     def watch(self, siblings: Siblings) -> None:
         """Adopt the work of the instances that stop."""

@@ -78,7 +78,7 @@ class KeeperHealth:
             )
         self.stalled_names = set(found)
         for name, declared in directory.declared.items():
-            if problem := "; it ".join(self._declared_problems(declared, now)):
+            if problem := "; the group ".join(self._declared_problems(declared, now)):
                 found[name][None] = problem
         for name in self._corrupt_names:
             found[name][None] = (
@@ -110,9 +110,13 @@ class KeeperHealth:
         )
         is_reported = served or any(each.pending for each in declared.ledgers)
         if declared.pending and is_settled and not is_reported:
+            patterns = ",".join(declared.declaration.replicas)
+            advice = "start one with durable=True"
+            if not declared.ledgers and (others := self._directory.named(declared.name)):
+                advice = f"its replicas are {others[0].ledger.identity}"
             yield (
-                "has no replica that matches replicas=, so messages wait in this node's outbox; "
-                "start one with durable=True"
+                f"has no replica that matches replicas={patterns}, so messages wait in this node's "
+                f"outbox; {advice}"
             )
         elif served and is_settled:
             for stream, seqs in declared.pending.items():

@@ -62,10 +62,7 @@ def outbox_of(store):
 
 
 def lost(shop):
-    """Replicas count their own failures."""
-    return {
-        reason: count for reason, count in (+shop.losses).items() if reason != "messages_failed"
-    }
+    return +shop.losses
 
 
 @pytest.mark.parametrize(
@@ -228,7 +225,8 @@ async def test_only_matching_identities_finish_the_work():
         await shop.publish(5)
         await asyncio.sleep(10)
         assert (len(impostors.calls), kept(web).pending, kept(web).replicas) == (5, 5, 0)
-        assert "no replica that matches replicas=" in problems(web)
+        assert "replicas=/node/billing, so" in problems(web)
+        assert "its replicas are spiffe://test/node/evil" in problems(web)
         await shop.add(1)
         await asyncio.sleep(5)
         assert (shop.missing, kept(web).pending) == ([], 0)
@@ -746,3 +744,15 @@ async def test_forget_group_counts_the_jobs_of_a_corrupt_declaration():
         assert (kept(web).is_declared, web.forget_group("g")) == (True, 3)
         await asyncio.sleep(2)
         assert (lost(shop), outbox_of(store)) == ({"kept_abandoned": 3}, (0, []))
+
+
+@virtual
+async def test_failure_on_an_undeclared_topic_of_a_declared_group_is_reported_by_the_publisher():
+    async with cluster(1) as net:
+        shop = Shop(net)
+        web = await declare(shop)
+        fail_on(shop, {0, 1})
+        await shop.add(1, topic=["orders", "refunds"])
+        await shop.publish(1)
+        await shop.publish(1, topic="refunds", interval_s=5)
+        assert (kept(web).failed, lost(shop)) == (1, {"kept_dropped": 1})
