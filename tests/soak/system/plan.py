@@ -341,5 +341,7 @@ def make_plan(seed, forced=(), without=(), *, is_graceful=False):
         plan = attrs.evolve(plan, bystanders=bystanders, steps=3, rate=2.0)
     if "old_backlog" in plan:
         age_s = rng.choice((1_500.0, 1_500.0, 1_800.0, 7_500.0))
+        if "durable" in plan:  # keepers poll meanwhile, which is slow; see "long_outage"
+            age_s = min(age_s, 1_500.0)
         plan = attrs.evolve(plan, backlog_age_s=age_s, publishers=2, readers=0, replicas=1, steps=3)
     return plan
