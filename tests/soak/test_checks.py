@@ -486,6 +486,14 @@ def test_reader_forgets_its_predecessor_only_if_all_nodes_were_down(restarted, v
     assert story.violated == violated
 
 
+@pytest.mark.parametrize(("acked_at", "violated"), [(42.0, []), (40.0, ["reports are true"])])
+def test_store_reports_only_what_it_evicted_before_its_ack(acked_at, violated):
+    story = Story("acks stores expiry", "reader-1")
+    story.call("reader-1", story.publish(1.0), 1.0, acked_at=acked_at)
+    story["reader-1"].losses.append((45.0, "store_unacked_evicted", 1))
+    assert story.violated == violated
+
+
 def test_running_node_must_count_what_on_gap_announces():
     story = Story("fifo", "reader-2")
     story.publish(11.0)

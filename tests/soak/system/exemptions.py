@@ -414,6 +414,15 @@ def no_checkpoint_survived(history, receivers, sent):
             yield downtime
 
 
+@excuses("evicted")
+def acknowledged_after_retention(history, receivers, sent, at):
+    """A store that evicts a waiting message cannot know that its subscriber will still get it."""
+    expires_at = sent.began_at + history.plan.store_retention_s
+    calls = history.calls_of(receivers[0].consumer, sent)
+    if calls and expires_at <= min(at, *(call.acked_at for call in calls)):
+        yield Event("expiry", [receivers[0].name], expires_at, at)
+
+
 @excuses("rejection")
 def signer_is_revoked(history, process, at):
     """Nodes reject what a revoked identity has signed, and it is disconnected from them."""
@@ -892,6 +901,8 @@ def publisher_or_replica_failed(history, confirmation):
     sent = confirmation.sent
     first, last = sent.began_at, sent.accepted_at + confirmation.timeout_s
     touched = [sent.publisher, *history.processes_of(GROUP)]
+    if "fifo" in history.plan:  # replicas wait for what its predecessor did not send
+        touched += history.processes_of(sent.publisher.name)
     if not has_path(history.plan, sent.publisher.name, "worker"):
         yield Event("no path", [sent.publisher.name], 0.0, inf)
     for event in [*events.blackouts_of(history), *events.partitions_of(history, touched)]:

@@ -96,6 +96,9 @@ def reportable(history, process, at, reason, counted):
             is_owed = sent.number >= 0 and (sent.is_job or process.role == WITNESS)
             is_lost = is_owed and not is_settled(history, process.consumer, sent)
             use = next(uses_for_loss(history, process.consumer, sent), None) if is_lost else None
+        elif reason == "store_unacked_evicted" and sent.is_job:
+            use = first_use("evicted", history, receivers, sent, at)
+            use = use or _use_for_gap(history, receivers, sent)
         elif reason != "order_late" and _has_arrived(receivers, sent, at):
             is_gap = reason == "order_gaps"
             use = first_use("repeated gap", history, receivers, sent) if is_gap else None
