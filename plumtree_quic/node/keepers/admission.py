@@ -6,11 +6,13 @@ from collections.abc import Iterator, Sequence
 import attrs
 
 from plumtree_quic.api.dead_letters import check_room_for_retry
+from plumtree_quic.driver.publish.publisher import CHUNK_BYTES
 from plumtree_quic.errors import OutboxFull
 from plumtree_quic.ids import NodeId
 from plumtree_quic.node.keepers.holdings import Holdings
 from plumtree_quic.node.pubsub.broadcaster import OnSequenced
 from plumtree_quic.proto.keepers.directory import Directory
+from plumtree_quic.wire import MAX_PAYLOAD_BYTES
 
 
 @attrs.define(eq=False, repr=False)
@@ -44,7 +46,11 @@ class Admission:
         if headers:
             check_room_for_retry(headers, self._local_id, max(names, key=len))
         size = sum(map(len, payloads))
-        self._check_room(names[0], len(payloads), size)
+        # A large message counts once per chunk.
+        further_chunks = size > MAX_PAYLOAD_BYTES and sum(
+            (len(each) - 1) // CHUNK_BYTES for each in payloads if len(each) > MAX_PAYLOAD_BYTES
+        )
+        self._check_room(names[0], len(payloads) + further_chunks, size)
         self._reserved_count += len(payloads)
         self._reserved_bytes += size
         queued_count = 0

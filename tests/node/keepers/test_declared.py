@@ -756,3 +756,12 @@ async def test_failure_on_an_undeclared_topic_of_a_declared_group_is_reported_by
         await shop.publish(1)
         await shop.publish(1, topic="refunds", interval_s=5)
         assert (kept(web).failed, lost(shop)) == (1, {"kept_dropped": 1})
+
+
+@virtual
+async def test_large_job_needs_room_for_each_chunk():
+    async with cluster(0, config=quiet_config(max_message_size=1 << 20)) as net:
+        web = await declare(Shop(net), store=MemoryStore(messages_max=10))
+        with pytest.raises(OutboxFull):
+            await web.broadcast(bytes(10 * 32_768 + 1), "orders")
+        await web.broadcast(bytes(10 * 32_768), "orders")
