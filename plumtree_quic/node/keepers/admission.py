@@ -46,11 +46,11 @@ class Admission:
         if headers:
             check_room_for_retry(headers, self._local_id, max(names, key=len))
         size = sum(map(len, payloads))
-        # A large message counts once per chunk.
-        further_chunks = size > MAX_PAYLOAD_BYTES and sum(
-            (len(each) - 1) // CHUNK_BYTES for each in payloads if len(each) > MAX_PAYLOAD_BYTES
-        )
-        self._check_room(names[0], len(payloads) + further_chunks, size)
+        count = len(payloads)
+        if size > MAX_PAYLOAD_BYTES:  # a large message counts once per chunk
+            sizes = (each for each in map(len, payloads) if each > MAX_PAYLOAD_BYTES)
+            count += sum((each - 1) // CHUNK_BYTES for each in sizes)
+        self._check_room(names[0], count, size)
         self._reserved_count += len(payloads)
         self._reserved_bytes += size
         queued_count = 0
