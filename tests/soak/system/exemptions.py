@@ -363,6 +363,8 @@ def replicas_out_of_reach(history, process, sent):
             if is_unfinished and partition.overlaps(process.stopping_at, process.ended_at):
                 yield partition
     elif "durable" in history.plan and process.name in keepers.keepers_of(history, sent):
+        if not has_path(history.plan, process.name, "worker"):
+            yield Event("no path", [process.name], 0.0, inf)
         known_at = keepers.handed_over_at(history, process.name, done_at, keepers.MEETING_S)
         for began_at, ended_at in keepers.interruptions_of(history, process.name):
             if began_at < known_at and sent.began_at < ended_at + keepers.RECOVERY_S:
@@ -846,13 +848,27 @@ def job_has_just_failed(history, sample, reason):
 
 
 @excuses("health")
+def unacknowledged_behind_a_gap(history, sample, reason):
+    """The wait of `behind_a_forgotten_process` can outlast the 90 s of rule 5."""
+    receivers = [each for each in history.processes if each.name == sample.process.name]
+    for sent in history.sent if "has not acknowledged" in reason else ():
+        ended_at = sent.began_at + history.plan.cache_ttl_s
+        is_waiting = sample.process.arrivals.get(sent.number, inf) > sample.at
+        for downtime in _forgetful_restarts(history, receivers, sent):
+            if is_waiting and downtime.began_at < sent.began_at < sample.at < ended_at:
+                yield attrs.evolve(downtime, ended_at=ended_at)
+
+
+@excuses("health")
 def member_was_not_replaced(history, sample, reason):
-    """Fewer replicas run than before a crash, so one is still missing."""
-    replicas = history.processes_of(GROUP)
-    remaining_count = sum(each.is_serving for each in replicas)
-    for crash in events.crashes_of(replicas) if reason.startswith("this node has lost") else ():
-        if remaining_count < sum(events.is_running(each, crash) for each in replicas):
-            yield attrs.evolve(crash, ended_at=inf)
+    """Fewer replicas of an identity run than before a crash, so one is still missing."""
+    members = history.processes_of(GROUP) if reason.startswith("this node has lost") else []
+    for identity in sorted({each.identity for each in members}):
+        replicas = [each for each in members if each.identity == identity]
+        remaining_count = sum(each.is_serving for each in replicas)
+        for crash in events.crashes_of(replicas):
+            if remaining_count < sum(events.is_running(each, crash) for each in replicas):
+                yield attrs.evolve(crash, ended_at=inf)
 
 
 @excuses("health")
