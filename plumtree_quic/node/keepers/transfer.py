@@ -89,9 +89,7 @@ class Transfer:
         else:
             self.is_complete = not self.left_count
         await keeper.save_now()
-        adopted = self._outbox.adopted
-        adopted.unconfirmed.merge((stream, seqs.ranges()) for stream, seqs in self._copied.items())
-        await self._when_durable(adopted.save())  # and with it, all earlier writes
+        await self._when_durable(self._outbox.adopted.save())  # and with it, all earlier writes
 
     def confirm(self) -> None:
         """Note that the sibling has recorded the adoption."""
@@ -250,6 +248,9 @@ class Transfer:
         if is_own:
             self._add_to_declared(stream, index)
         self._add_to_ledgers(stream, span, index)
+        # This is saved with the ledgers, which from then on can retry or discard the jobs.
+        self._outbox.adopted.unconfirmed.add(stream, self._copied.inside(stream, [span]))
+        self._outbox.adopted.is_changed = True
         self._outbox.touched[stream].add(*span)
         holdings.update_outbox()
         return ticket

@@ -69,6 +69,7 @@ async def test_leaving_replica_hands_over_the_messages_behind_a_gap(cause, durab
         web = await shop.open(store=None)
         (old,) = await shop.add(1)
         await shop.publish(1, topic="orders", interval_s=1)
+        drop_later_chunks(net[0])  # or the new replica could fetch them there
         await open_gap(shop, old, cause)
         await shop.publish(KEYS, topic="orders")
         net.crash(web)
