@@ -364,7 +364,7 @@ async def test_impostor_cannot_read_a_private_topic(tmp_path):
 async def test_keeper_indexes_its_store_in_small_steps(monkeypatch):
     sizes, add = [], Ledger.add
     monkeypatch.setattr(
-        Ledger, "add", lambda ledger, index: sizes.append(index.size()) or add(ledger, index)
+        Ledger, "add", lambda ledger, index, **_: sizes.append(index.size()) or add(ledger, index)
     )
     async with cluster(1) as net:
         shop = Shop(net)
