@@ -11,11 +11,12 @@ from plumtree_quic.messages.notices import Notice
 from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.security.cert_cache import SignatureVerdict
 from plumtree_quic.security.pki.credentials import Credentials
-from plumtree_quic.security.signatures import Signer
+from plumtree_quic.security.signatures import SignatureKind, Signer
 from plumtree_quic.security.verifier import Rejection
 
 if TYPE_CHECKING:
     from plumtree_quic.driver.driver import Driver
+    from plumtree_quic.messages.keepers import Shape
 
 
 @attrs.define(eq=False, repr=False)
@@ -30,6 +31,29 @@ class Trust:
         """Raise ConfigError if the node's record would be too large with these credentials."""
         if self._driver.keys.signer is not None:
             self._driver.signer.build_record_with(AppData(), signer=Signer(credentials))
+
+    @property
+    def own_key_id(self) -> bytes | None:
+        """The ID of the current signing certificate, or None if this node does not sign."""
+        signer = self._driver.keys.signer
+        return None if signer is None else signer.key_id
+
+    def sign_notice(self, handler: str, subject: "Shape | bytes", signed_at: int) -> Notice:
+        """Return a signed notice about a durable group."""
+        from plumtree_quic.wire.notices import build_notice
+
+        driver = self._driver
+        signer = driver.keys.signer
+        signing_args = driver.signer.signing_args(SignatureKind.NOTICE)
+        signing_args["signed_at"] = signed_at
+        return build_notice(
+            signer=driver.node_id,
+            epoch=driver.epoch,
+            handler=handler,
+            subject=subject,
+            chain=() if signer is None else signer.chain,
+            **signing_args,
+        )
 
     def own_rejection_reason(self) -> str:
         """Return why this node's certificate is rejected and how to fix it, or "" if valid."""

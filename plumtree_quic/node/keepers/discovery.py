@@ -121,7 +121,7 @@ class Discovery:
         assert self.keeper is not None
         if self.keeper.directory.declared and not self._is_admitting:
             self._is_admitting = True
-            self._set_admission(self.keeper.admission)
+            self._set_admission(self.keeper.work_admission)
         for name in sorted(self.keeper.directory.declared.keys() - self._advertised):
             self._advertised.add(name)
             try:

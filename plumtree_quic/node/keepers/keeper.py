@@ -96,7 +96,7 @@ class Keeper:
             has_store=store is not None,
             wake=self.wake,
         )
-        self.admission = Admission(self._local_id, directory, self.holdings)
+        self.work_admission = Admission(self._local_id, directory, self.holdings)
         self.failed_jobs = FailedJobs(directory, self.holdings, check_running, self.save_now)
         self._started_at = time.monotonic()
         self.health = KeeperHealth(

@@ -29,9 +29,8 @@ from plumtree_quic.node.rpc.requests import OutgoingRequest, Requests
 from plumtree_quic.proto.keepers.directory import MAX_LEDGERS, Candidate
 from plumtree_quic.proto.keepers.notice_table import LiveReplica, NoticeTable
 from plumtree_quic.rates import TokenBucket
-from plumtree_quic.security.signatures import SignatureKind
 from plumtree_quic.store.outbox import OutboxStore
-from plumtree_quic.wire.notices import build_notice, pack_notice, read_notice
+from plumtree_quic.wire.notices import pack_notice, read_notice
 from plumtree_quic.wire.values import MAJOR
 
 logger = logging.getLogger("plumtree_quic")
@@ -96,13 +95,13 @@ class Notices:
         """Read the member list, and sign the descriptions that are due."""
         self._table.set_replicas(self._live_replicas())
         now = wall_ms()
-        signer = self._driver.keys.signer
-        for handler in self._driver.signer.app_data.handlers:
+        key_id = self._driver.trust.own_key_id
+        for handler in self._driver.advertised_handlers:
             if (shape := self._shapes.get(handler)) is not None:
                 own = self._signed.get(handler)
                 signed_at: int | None = now
                 # The previous certificate may be about to be revoked.
-                if own is not None and (signer is None or signer.key_id == own.key_id):
+                if own is not None and key_id in (None, own.key_id):
                     signed_at = self._table.renewal_time(own, now)
                 if signed_at is not None:
                     self._signed[handler] = self._sign(handler, shape, signed_at)
@@ -139,18 +138,7 @@ class Notices:
             self._sign(notice.handler, notice.digest, max(wall_ms(), notice.signed_at))
 
     def _sign(self, handler: str, subject: Shape | bytes, signed_at: int) -> Notice:
-        driver = self._driver
-        signer = driver.keys.signer
-        signing_args = driver.signer.signing_args(SignatureKind.NOTICE)
-        signing_args["signed_at"] = signed_at
-        notice = build_notice(
-            signer=driver.node_id,
-            epoch=driver.epoch,
-            handler=handler,
-            subject=subject,
-            chain=() if signer is None else signer.chain,
-            **signing_args,
-        )
+        notice = self._driver.trust.sign_notice(handler, subject, signed_at)
         self._table.add(notice, wall_ms())
         self.wake()
         return notice
@@ -249,7 +237,7 @@ class Notices:
             return False
         is_new = wall_ms() - cast("LinkStats", link.context).peer_epoch < NEW_MEMBER_MS
         is_lasting = link.wanted_by_peer and age_s > LASTING_LINK_S
-        return is_new or is_lasting or self._driver.core.overlay.wants(link.peer)
+        return is_new or is_lasting or self._driver.direct.is_neighbor(link.peer)
 
     async def _send(self, node_id: NodeId, peer: _Peer, notice: Notice) -> None:
         request = OutgoingRequest(NOTICE_HANDLER, pack_notice(notice), b"", CALL_TIMEOUT_S)

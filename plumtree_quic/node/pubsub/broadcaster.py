@@ -57,7 +57,7 @@ class Broadcaster:
     Attributes:
         join_buffer: buffers broadcasts while the node is joining.
         after_send: a test hook, awaited before a broadcast returns.
-        admission: raises OutboxFull for declared work that does not fit. None without such work.
+        work_admission: raises OutboxFull for declared work that does not fit, if there is any.
         reject_reason: why peers would reject this node's signatures, or "" if they would not.
         stall: tracks how long publishing has been blocked.
         publisher: set by `start`. It does not check that the node is running.
@@ -68,7 +68,7 @@ class Broadcaster:
     _spans: "Spans | None"  # None if tracing is off
     join_buffer: JoinBuffer | None = None
     after_send: Callable[[], Awaitable[None]] | None = None
-    admission: "Admission | None" = None
+    work_admission: "Admission | None" = None
     reject_reason: str = ""
     stall: PublishStall = attrs.field(factory=PublishStall)
     # Validated topics that `_policy` allows this node to publish to.
@@ -138,9 +138,9 @@ class Broadcaster:
         send = self._send if self._spans is None else self._send_traced
         if ignores_drain:
             send = partial(send, ignores_drain=True)
-        if self.admission is not None:
+        if self.work_admission is not None:
             self._check_sendable(self._state.driver_for_broadcast(ignores_drain), payloads, topic)
-            send = partial(_send_admitted, self.admission, send)
+            send = partial(_send_admitted, self.work_admission, send)
         provenance = None
         if source is not None:
             self._state.driver()  # raises if the node is not running
