@@ -340,7 +340,7 @@ async def test_page_leads_with_the_problems_of_the_application(pki, tmp_path, sc
         assert rows[0].startswith("send_receipt")
         assert rows[0].endswith("2 retries and 2 dead letters since startup · last error: KeyError")
         assert rows[1].startswith("update_stock")
-        assert rows[2].startswith("durable group billingcharge")
+        assert rows[2].startswith("declared group billingcharge")
         assert await texts(tab, "#handlers bdi") == ["price"]
         assert await texts(tab, "#requests bdi") == ["stock"]
         assert await texts(tab, "#maps bdi") == ["flags"]
