@@ -1,6 +1,7 @@
 """Declared groups: their work is kept until it is handled, retried or discarded."""
 
 import asyncio
+import logging
 
 import pytest
 
@@ -292,6 +293,29 @@ async def test_failed_jobs_survive_restarts_and_are_retried_for_their_readers(pr
         ]
         assert (shop.missing, shop.repeats, newcomer.started, lost(shop)) == ([3], 0, [], {})
         assert (problems(web), outbox_of(store)) == ("", (0, ["declared"]))
+
+
+@pytest.mark.parametrize("event", ["subscriber.retry", "subscriber.error"])
+@virtual
+async def test_job_is_listed_if_logging_its_failure_raises(event, monkeypatch):
+    def broken_filter(record):
+        if getattr(record, "event", None) == event:
+            raise KeyError("tenant")
+        return True
+
+    async def before_call(worker, message):
+        if number_of(message) == 1:
+            raise ConnectionError
+
+    monkeypatch.setattr(logging.getLogger("plumtree_quic"), "filters", [broken_filter])
+    async with cluster(0) as net:
+        shop = Shop(net)
+        web = await declare(shop, store=MemoryStore())
+        shop.before_call = before_call
+        await shop.add(1, retries=1)
+        await shop.publish(3)
+        await asyncio.sleep(5)
+        assert len(await web.failed("g")) == 1
 
 
 @virtual
