@@ -140,7 +140,7 @@ class NodeStatus:
                     self._catch_up.on_connected(now)
             case MemberFailed(node_id):
                 self._replacements.on_failed(node_id, now)
-                if node_id not in self._replacements.replaced:
+                if node_id not in self._replacements.replaced and not self._is_removed(node_id):
                     self._partitions.on_failed(node_id, self._driver_status.alive_count(), now)
             case MemberLeft(node_id):
                 self._replacements.on_left(node_id, now)
@@ -212,7 +212,7 @@ class NodeStatus:
     def log_partition_changes(self) -> None:
         """Log the start and end of a likely partition, in which half of the cluster has failed."""
         now = time.monotonic()
-        self._partitions.prune(lambda each: self._state_of(each) in (MemberState.LEFT, None), now)
+        self._partitions.prune(self._is_removed, now)
         utc_now = datetime.datetime.now(datetime.UTC)
         change = self._partitions.poll_transition(self._current_partition(), utc_now)
         if change is not None:
@@ -333,6 +333,13 @@ class NodeStatus:
     def _state_of(self, node_id: NodeId) -> MemberState | None:
         member = self._driver.members.get(member_key(node_id))
         return None if member is None else member.state
+
+    def _is_removed(self, node_id: NodeId) -> bool:
+        """Whether a member has left, was revoked or is forgotten, so no partition explains it."""
+        member = self._driver.members.get(member_key(node_id))
+        if member is None or member.state is MemberState.LEFT:
+            return True
+        return self._driver.trust.is_revoked(member.record)
 
     def _is_live(self, node_id: NodeId) -> bool:
         return self._state_of(node_id) in _LIVE_STATES

@@ -7,6 +7,7 @@ count as lost once they make up half of the cluster:
 - A member that returns is no longer lost, even if it has restarted.
 - A member that has been replaced (replacements.py) is no longer lost.
 - A member that leaves is not lost, even if its leave message arrives after it was declared dead.
+- A member that is revoked is not lost, whether it failed before or after the revocation.
 - Members that fail and return one at a time, as in a rolling `kill -9`, never add up to half.
 """
 
@@ -80,9 +81,9 @@ class PartitionDetector:
         self._failed.pop(node_id, None)
         self._lost.pop(node_id, None)
 
-    def prune(self, has_left: Callable[[NodeId], bool], now: float) -> None:
-        """Drop failed members that turn out to have left, or that failed too long ago."""
-        for node_id in [member for member in (*self._failed, *self._lost) if has_left(member)]:
+    def prune(self, is_removed: Callable[[NodeId], bool], now: float) -> None:
+        """Drop failed members that have since left or been revoked, or that failed too long ago."""
+        for node_id in [each for each in (*self._failed, *self._lost) if is_removed(each)]:
             self.on_alive(node_id)
         self._expire(now)
 
@@ -107,7 +108,8 @@ class PartitionDetector:
             message = f"lost members did not return within {LOST_TTL_S / 60:.0f} minutes"
             names = format_members(self._expired)
             return "members.forgotten", f"{message} and are no longer counted: {names}"
-        return "members.returned", "all lost members have returned, left or been replaced"
+        message = "all lost members have returned or left, or have been replaced or revoked"
+        return "members.returned", message
 
     def _expire(self, now: float) -> None:
         while self._failed and now - next(iter(self._failed.values())) >= FAILURE_WINDOW_S:

@@ -8,7 +8,7 @@ from plumtree_quic.driver.auth.signing import AppData
 from plumtree_quic.errors import ConfigError, NotAllowed
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.notices import Notice
-from plumtree_quic.messages.signed import Bundle
+from plumtree_quic.messages.signed import Bundle, Record
 from plumtree_quic.security.cert_cache import SignatureVerdict
 from plumtree_quic.security.pki.credentials import Credentials
 from plumtree_quic.security.signatures import SignatureKind, Signer
@@ -106,6 +106,13 @@ class Trust:
         endpoint = self._driver.endpoint
         # Without a link, the handshake of the next one checks the certificate.
         return endpoint.link(member) is None or endpoint.is_trusted(member)
+
+    def is_revoked(self, record: Record) -> bool:
+        """Return whether a CRL or a deny rule rejects a member, which need not have a link.
+
+        A stale CRL and a missing allow rule do not count, because they may be mistakes.
+        """
+        return self._driver.keys.is_signer_revoked(record.key_id, record.node_id)
 
     def chain_of(self, key_id: bytes) -> tuple[bytes, ...] | None:
         """Return the cached certificate chain of a signer, to forward it with its bundles."""
