@@ -556,6 +556,28 @@ def test_gap_delays_only_its_own_publisher(publisher, violated):
     assert story.violated == violated
 
 
+@pytest.mark.parametrize(
+    ("features", "readers", "published_at", "started_at", "is_excused"),
+    [
+        ("keys", [], 1.0, 45.0, True),
+        ("keys", [], 1.0, 45.1, False),
+        ("keys", [], 3.0, 31.0, False),
+        ("keys", ["worker-green"], 1.0, 31.0, False),
+        ("", [], 1.0, 31.0, False),
+    ],
+)
+def test_new_reader_waits_only_for_earlier_jobs_whose_keys_it_cannot_see(
+    features, readers, published_at, started_at, is_excused
+):
+    story = Story(f"groups {features}", "worker#1", "worker-green#2")
+    private = story.publish(published_at)
+    private.key = "other"
+    story.history.audiences[private.id] = {"worker", *readers}
+    story.call("worker#1", private, published_at).ended_at = 30.0
+    story.call("worker-green#2", story.publish(2.0, "api-2"), started_at)
+    assert story.violated == ([] if is_excused else ["waits are bounded"])
+
+
 @pytest.mark.parametrize(("ready_at", "violated"), [(15.0, []), (16.0, ["waits are bounded"])])
 def test_node_is_ready_within_15_s(group, ready_at, violated):
     group["worker#2"].ready_at = ready_at

@@ -765,6 +765,20 @@ def behind_a_forgotten_process(history, receivers, sent):
 
 
 @excuses("wait")
+def behind_an_unreadable_job(history, receivers, sent):
+    """A new reader cannot see an earlier job's key, so it waits until that job is finished."""
+    if receivers[0].role != "worker" or "keys" not in history.plan:
+        return
+    process = history.calls_of(GROUP, sent)[0].process
+    for job in history.sent:
+        audience = history.audiences.get(job.id, [process.identity])
+        if job.began_at <= sent.began_at and process.identity not in audience:
+            final = next(filter(history.is_final, history.calls_of(GROUP, job)), None)
+            if final is not None:
+                yield Event("denial", [process.name], process.ready_at, final.ended_at)
+
+
+@excuses("wait")
 def poison_suspects_ran_alone(history, receivers, sent):
     """After a second failure of a replica, the jobs that it had taken over run alone."""
     if receivers[0].role == "worker":
