@@ -38,6 +38,7 @@ class Adopted:
     seqs: SeqSets[Process] = attrs.field(factory=SeqSets)
     unconfirmed: SeqSets[Process] = attrs.field(factory=SeqSets)
     is_changed: bool = False
+    _copying: SeqSets[Process] = attrs.field(factory=SeqSets)  # since the last `save`
 
     def restore(self, values: Mapping[str, bytes], directory: Directory) -> None:
         """Load the record, and remove its messages from the ledgers and declared groups."""
@@ -75,6 +76,17 @@ class Adopted:
         forget = self._store.forget_outbox_rows
         return max((forget(stream, seqs.ranges()) for stream, seqs in self.seqs.items()), default=0)
 
+    def begin_copy(self, stream: Process, ranges: Sequence[Range]) -> None:
+        """Record that another instance has these messages, before their rows are written here.
+
+        A crash before the next `save` then undoes the copy, which no stored ledger knows yet.
+        """
+        self._copying.add(stream, ranges)
+        elsewhere: SeqSets[Process] = SeqSets()
+        for sets in (self.seqs, self._copying):
+            elsewhere.merge((each, seqs.ranges()) for each, seqs in sets.items())
+        self._write(_NAME, elsewhere)
+
     def take_back(self, stream: Process, span: Range) -> None:
         """Note that this store adopts these messages in turn."""
         if self.seqs.inside(stream, [span]):
@@ -92,6 +104,7 @@ class Adopted:
     def save(self) -> int:
         """Store the record, and return the ticket."""
         self.is_changed = False
+        self._copying.clear()
         self._write(_UNCONFIRMED_NAME, self.unconfirmed)  # `restore` relies on this order
         return self._write(_NAME, self.seqs)
 

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from plumtree_quic import GiveUp
 from plumtree_quic.node.keepers import transfer
 from tests.rigs.durable import kept, logged, number_of
 from tests.rigs.instances import ADOPTED_S, instances, stop
@@ -265,6 +266,35 @@ async def test_work_is_copied_once_although_the_sibling_cannot_record_it(tmp_pat
         await drain(shop)
         assert_handled_once(shop)
         assert "unconfirmed" not in shop.disk(1).recover_outbox().values
+
+
+@virtual
+async def test_failed_job_is_listed_once_although_the_adopter_crashes_after_copying_it(tmp_path):
+    async def fail(worker, message):
+        raise GiveUp("a bug")
+
+    async with instances(tmp_path) as shop:
+        await leave_work(shop, 2)
+        web = await shop.start(1)
+        disk = shop.disk(1)
+
+        def stop_writing_after_the_rows():
+            if len(shop.rows(1)) == 2:
+                disk.failing = "the power is off"
+
+        disk.before_write = stop_writing_after_the_rows
+        await asyncio.sleep(ADOPTED_S)
+        shop.net.crash(web)
+        await asyncio.sleep(1)
+        disk.before_write = lambda: None
+        web = await shop.start(1)
+        shop.before_call = fail
+        await shop.add(1)
+        await asyncio.sleep(2)
+        assert shop.is_marked(2)
+        early_count = await web.discard_failed("g")
+        await asyncio.sleep(ADOPTED_S + DRAIN_S)
+        assert (early_count + await web.discard_failed("g"), +shop.losses) == (2, {})
 
 
 @virtual
