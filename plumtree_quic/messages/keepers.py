@@ -23,6 +23,7 @@ INQUIRY_HANDLER = "keeper:inquiry"
 KEEPERS_SINCE_MINOR = 4
 # Also the first version with `Shape.keepers`, which tells a keeper whom to ask.
 INQUIRIES_SINCE_MINOR = 5
+DROPPED_SINCE_MINOR = 5
 MAX_FORMER_IDS = 8
 # With these limits, an answer fits in one frame.
 MAX_QUESTIONS = 100
@@ -93,6 +94,8 @@ class Offer:
         barriers: for each publisher, the oldest message that it has yet to send.
         done, marks: in a greeting, what it has learned from earlier replicas. Before or with
             bundles, `done` has their finished messages.
+        dropped: in a greeting, the messages that earlier replicas have dropped. They are not in
+            `done`, which a replica passes on as handled. Since 1.5.
     """
 
     receiver_epoch: int
@@ -106,6 +109,7 @@ class Offer:
     done: SeqRanges = ()
     marks: MarkRanges = ()
     bundles: tuple[ForwardedBundle, ...] = ()
+    dropped: SeqRanges = ()
 
 
 @attrs.frozen(kw_only=True)

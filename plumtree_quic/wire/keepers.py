@@ -45,7 +45,7 @@ def pack_offer(offer: Offer) -> bytes:
         groups.pack_marks(offer.marks),
         list(map(groups.pack_bundle, offer.bundles)),
     )
-    return values.pack(fields)
+    return values.pack((*fields, groups.pack_set(offer.dropped)) if offer.dropped else fields)
 
 
 def read_offer(data: bytes) -> Offer:
@@ -63,6 +63,7 @@ def read_offer(data: bytes) -> Offer:
         done=groups.read_set(fields[8]),
         marks=groups.read_marks(fields[9]),
         bundles=groups.read_bundles(fields[10]),
+        dropped=groups.read_set(fields[11]) if fields[11:] else (),
     )
 
 

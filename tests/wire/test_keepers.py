@@ -31,6 +31,7 @@ OFFER = Offer(
     done=ROWS,
     marks=MARKS,
     bundles=(ForwardedBundle(API, (b"certificate",), b"bundle"),),
+    dropped=((STREAM, ((10, 11),)),),
 )
 ANSWER = Answer(
     counter=4,

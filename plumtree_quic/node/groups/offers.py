@@ -75,7 +75,7 @@ class Offers:
         offer = read_offer(payload)
         if offer.receiver_epoch != self._driver.epoch:
             return None
-        rows = (*offer.done, *offer.marks)
+        rows = (*offer.done, *offer.dropped, *offer.marks)
         cost = sum(1 + CHAIN_COST * bool(each.chain) for each in offer.bundles)
         bucket.spend(cost + sum(len(ranges) for _, ranges in rows), now)
         is_named = self._keepers is not None and bool(self._keepers.find(keeper.path))

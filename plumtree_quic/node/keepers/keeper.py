@@ -22,7 +22,7 @@ from plumtree_quic.driver.streams import Streams
 from plumtree_quic.errors import ConfigError, LocalProtocolError, PlumtreeError, WireError
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import Answer, Declaration, Offer
+from plumtree_quic.messages.keepers import DROPPED_SINCE_MINOR, Answer, Declaration, Offer
 from plumtree_quic.node.keepers.admission import Admission
 from plumtree_quic.node.keepers.archive import Archive
 from plumtree_quic.node.keepers.courier import Courier
@@ -284,6 +284,10 @@ class Keeper:
     ) -> Answer:
         former_ids = self._own.former_ids_for(offer)
         offer = attrs.evolve(offer, has_store=self._store is not None, former_ids=former_ids)
+        if offer.dropped:
+            replica = self._driver.members.get(process[0])
+            if replica is None or replica.record.minor < DROPPED_SINCE_MINOR:
+                offer = attrs.evolve(offer, dropped=())
         request = OutgoingRequest(handler, pack_offer(offer), b"", timeout_s)
         answer = read_answer(await self._requests.request(member, request))
         if offer.is_greeting:

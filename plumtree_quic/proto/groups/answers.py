@@ -8,7 +8,7 @@ import attrs
 
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages.groups import Mark, MarkRanges, Process, Suspicion
+from plumtree_quic.messages.groups import Mark, MarkRanges, Process, SeqRanges, Suspicion
 from plumtree_quic.messages.keepers import (
     MAX_ANNOUNCED,
     MAX_RANGES,
@@ -41,6 +41,7 @@ def restrict(offer: Offer, may_speak_for: Callable[[Process], bool]) -> Offer:
         questions=tuple(each for each in offer.questions if may_speak_for(each.stream)),
         barriers=tuple(row for row in offer.barriers if may_speak_for(row[0])),
         done=tuple(row for row in offer.done if may_speak_for(row[0])),
+        dropped=tuple(row for row in offer.dropped if may_speak_for(row[0])),
         marks=tuple(row for row in offer.marks if may_speak_for(row[0].stream)),
     )
 
@@ -74,6 +75,7 @@ class Answers:
             others = [each for each in ranges if not (spans and _touches(spans, stream, each))]
             if others and self._may_remember(keeper, stream, others, now):
                 replica.share_done(stream, others, now)
+        self._apply_dropped(keeper, offer.dropped, now)
         self._apply_marks(keeper, offer.marks, now)
         is_overdrawn = not self._budgets[keeper.identity].take(now, 0)
         return replica.room(FULL_SHARE) > 0 and not is_overdrawn
@@ -103,6 +105,19 @@ class Answers:
         else:
             cost = sum(not state.done.covers(*each) for each in ranges)
         return self._budgets[keeper.identity].take(now, cost)
+
+    def _apply_dropped(self, keeper: NodeId, dropped: SeqRanges, now: float) -> None:
+        replica = self._replica
+        for stream, ranges in dropped:
+            if not self._may_remember(keeper, stream, ranges, now):
+                continue
+            state = replica.backlog.streams[stream]
+            # A message that can have started again gets the result of that call.
+            known = state.received if replica.is_ready else state.done
+            new = [span for each in ranges for span in known.missing(*each)]
+            for span in new:
+                replica.backlog.mark_dropped(stream, *span)
+            replica.share_done(stream, new, now)
 
     def _apply_marks(self, keeper: NodeId, marks: MarkRanges, now: float) -> None:
         replica = self._replica

@@ -249,3 +249,20 @@ def test_suspect_is_announced_as_poison_only_to_a_witness(is_witness):
     served.apply(API, offer, 1.0)
     ((mark, _),) = served.answer(API, offer, 1.0).announced
     assert mark.level is (Suspicion.POISON if is_witness else Suspicion.SUSPECT)
+
+
+def test_keeper_tells_a_replica_what_its_predecessors_have_dropped():
+    target = alone()
+    offer = Offer(receiver_epoch=1, done=((STREAM, ((1, 1),)),), dropped=((STREAM, ((1, 3),)),))
+    Answers(target, 1).apply(API, answers.restrict(offer, lambda stream: False), 1.0)
+    assert progress_of(target, 9).done == ()
+    Answers(target, 1).apply(API, offer, 1.0)
+    assert progress_of(target, 9)[-2:] == (((1, 3),), ((2, 3),))
+
+
+def test_keeper_does_not_drop_a_message_that_may_be_running_again():
+    target = pair(1)[A]
+    target.is_ready = True
+    target.receive(parcel(1, 1), 1.0)
+    Answers(target, 1).apply(API, Offer(receiver_epoch=1, dropped=((STREAM, ((1, 2),)),)), 1.0)
+    assert progress_of(target, 9)[-2:] == (((2, 2),), ((2, 2),))
