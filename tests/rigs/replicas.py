@@ -326,6 +326,7 @@ class Group:
         self.close(name)
         self.release(name)
         self.hosts[name].is_stopped = True
+        self.hosts[name].replica.stop_calls()
 
     def try_to_stop(self, name):
         """Stop if the replica allows it."""

@@ -5,7 +5,7 @@ after the first slice, however large the backlog is.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from math import inf
 
@@ -42,6 +42,7 @@ class Assigner:
     _view: int = 1
     _peers: dict[NodeId, Peer] = attrs.field(factory=dict)
     _is_leaving: bool = False
+    _stop_ranks: dict[NodeId, int] = attrs.field(factory=dict)
     # The readers that stay and those that are leaving, by topic.
     _candidates: dict[str, tuple[list[NodeId], list[NodeId]]] = attrs.field(factory=dict)
     # The newest message of each key that a replica with declined messages owns.
@@ -55,11 +56,15 @@ class Assigner:
         """Whether the schedule is incomplete."""
         return self._is_stale or self._snapshot is not None or bool(self._arrivals)
 
-    def set_view(self, view: int, peers: Iterable[Peer], *, is_leaving: bool) -> None:
+    def set_view(
+        self, view: int, peers: Iterable[Peer], *, is_leaving: bool, stop_rank: int = 0
+    ) -> None:
         """Set the replicas, and start over."""
         self._view = view
         self._peers = {peer.node_id: peer for peer in peers if peer.node_id is not None}
         self._is_leaving = is_leaving
+        self._stop_ranks = {node_id: peer.stop_rank for node_id, peer in self._peers.items()}
+        self._stop_ranks[self._members.local()[0]] = stop_rank
         self._candidates.clear()
         self.restart()
 
@@ -155,12 +160,12 @@ class Assigner:
         """Return the replica that should handle a message, or None if none may read it."""
         if entry.view != self._view:
             entry.view = self._view
-            entry.owner = self._choose(entry)
+            entry.owner = self._choose(entry, self._stop_ranks)
         return entry.owner
 
     def is_ownerless(self, entry: Entry) -> bool:
         """Whether no replica can handle a message."""
-        return self._choose(entry) is None
+        return self._choose(entry, self._stop_ranks) is None
 
     def has_other_owner(self, entry: Entry) -> bool:
         """Whether a message belongs to another replica. A leaving one rarely needs to hash."""
@@ -169,9 +174,14 @@ class Assigner:
             return True
         return self.owner_of(entry) not in (None, self._members.local()[0])
 
-    def _choose(self, entry: Entry) -> NodeId | None:
+    def would_own_without_rank(self, entry: Entry) -> bool:
+        """Whether a message belongs to this replica, for peers that do not know its stop rank."""
+        local_id = self._members.local()[0]
+        return self._choose(entry, self._stop_ranks | {local_id: 0}) == local_id
+
+    def _choose(self, entry: Entry, ranks: Mapping[NodeId, int]) -> NodeId | None:
         staying, leaving = self._candidates.get(entry.topic) or self._find_candidates(entry.topic)
-        owner = owner_of(entry.key, staying or leaving)
+        owner = owner_of(entry.key, staying or _last_to_stop(leaving, ranks))
         peer = None if owner is None else self._peers.get(owner)
         if peer is None or not peer.has_declined(entry):
             return owner
@@ -182,7 +192,8 @@ class Assigner:
             if each.has_declined(entry) or not each.is_extended
         }
         able = [each for each in staying if each not in unable]
-        return owner_of(entry.key, able or [each for each in leaving if each not in unable])
+        able = able or _last_to_stop([each for each in leaving if each not in unable], ranks)
+        return owner_of(entry.key, able)
 
     def _find_candidates(self, topic: str) -> tuple[list[NodeId], list[NodeId]]:
         is_leaving = {node_id: peer.is_leaving for node_id, peer in self._peers.items()}
@@ -192,3 +203,11 @@ class Assigner:
         leaving = [each for each in readers if is_leaving[each]]
         self._candidates[topic] = staying, leaving
         return staying, leaving
+
+
+def _last_to_stop(leaving: list[NodeId], ranks: Mapping[NodeId, int]) -> list[NodeId]:
+    """Return the replicas that are still working, or else those that stopped last."""
+    if working := [each for each in leaving if not ranks.get(each)]:
+        return working
+    highest = max((ranks[each] for each in leaving), default=0)
+    return [each for each in leaving if ranks[each] == highest]

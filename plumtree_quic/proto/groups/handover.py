@@ -8,6 +8,11 @@ leave, and moves forward when its subscription closes, or a joining replica may 
 messages. Later ones reach the staying replicas by gossip. If every replica is leaving, a message's
 holder must be its owner, which handles it or reports it as lost.
 
+The last replicas need not stop together. One that has made its last call while another still works
+announces a stop rank, which passes its share to those that stop later. Ranks are Lamport
+timestamps, so replicas cannot pass a message in a circle, and those with equal ranks divide the
+backlog by hash. Once the new owner has confirmed the rank, only the owner counts the message.
+
 A peer qualifies as a holder only once it has confirmed the leave, because it may have crashed or
 stopped earlier. A loss can still go unreported if the holder then crashes, or stops without
 learning that a third replica has begun to leave or is gone. Losses can also be overcounted.
@@ -24,6 +29,7 @@ from math import inf
 import attrs
 
 from plumtree_quic.ids import MemberKey
+from plumtree_quic.messages.groups import MAX_STOP_RANK
 from plumtree_quic.proto.groups.assigner import Assigner
 from plumtree_quic.proto.groups.backlog import Backlog, Entry, Parcel
 from plumtree_quic.proto.groups.holders import unheld_entries
@@ -40,13 +46,18 @@ class Handover:
 
     In every method, `peers` are the other active replicas, `version` is `Replica.version`, and
     `held_back` are the parcels that wait for FIFO order, and so are not in the backlog yet.
+
+    Attributes:
+        stop_rank: see `Report`.
     """
 
     _assigner: Assigner
     _is_kept: IsKept
     _is_durable: bool
-    # The view in which the replica announced that it is leaving, or 0.
+    stop_rank: int = 0
+    # The views in which the replica announced that it is leaving, and its rank. 0 until then.
     _leaving_view: int = 0
+    _rank_view: int = 0
     # The replica is responsible for the messages that had arrived by this time.
     _responsible_until: float = inf
     # The epoch and number of each publisher's last waiting message when the subscription closed.
@@ -94,6 +105,21 @@ class Handover:
 
     # --- stopping ---------------------------------------------------------------------------------
 
+    def update_stop_rank(self, peers: Sequence[Peer], view: int, *, is_supported: bool) -> bool:
+        """Return whether the rank has changed, and must be announced in the new `view`.
+
+        Call this once the replica has made its last call. `is_supported` is whether all peers
+        understand ranks. An older one would go on leaving this replica its share.
+        """
+        previous = self.stop_rank
+        if not is_supported:
+            self.stop_rank = 0
+        elif not (previous or _staying(peers) or all(peer.stop_rank for peer in peers)):
+            self.stop_rank = min(MAX_STOP_RANK, 1 + max(peer.stop_rank for peer in peers))
+        if self.stop_rank != previous:
+            self._rank_view = view
+        return self.stop_rank != previous
+
     def flush(self, backlog: Backlog, peers: Sequence[Peer], version: int, now: float) -> None:
         """Queue the last results and the backlog for each peer, once the subscriber is idle."""
         for peer in peers:
@@ -127,6 +153,8 @@ class Handover:
             return False
         if any(peer.informed_version != version for peer in peers):
             return False
+        if backlog.entries and self._awaits_rank_confirmation(peers):
+            return False
         unheld = self._unheld(backlog, peers)
         if is_stopped:
             # These may have been forwarded only now, and would be counted as lost.
@@ -149,6 +177,8 @@ class Handover:
         if staying and not self._leaving_view:
             return 0  # the node was aborted, so the other replicas take over as after a crash
         unheld = set(self._unheld(backlog, peers))
+        if self._awaits_rank_confirmation(peers):
+            unheld.update(filter(self._assigner.would_own_without_rank, backlog.entries))
         unkept = {stream for stream in backlog.streams if not self._is_kept(stream)}
         entries = (each for each in backlog.entries if each.stream in unkept)
         count = sum(each in unheld or not self._has_other_owner(each) for each in entries)
@@ -179,6 +209,13 @@ class Handover:
                 for entry in filter(self._is_responsible_for, lacking):
                     if self._assigner.owner_of(entry) == peer.node_id:
                         yield entry
+
+    def _awaits_rank_confirmation(self, peers: Sequence[Peer]) -> bool:
+        """Whether the last replicas may still leave this one a share that its rank passes on."""
+        if not self.stop_rank or _staying(peers):
+            return False
+        unconfirmed = (peer for peer in peers if peer.confirmed_view < self._rank_view)
+        return any(peer.stop_rank != self.stop_rank for peer in unconfirmed)
 
     def _confirmed(self, peers: Sequence[Peer]) -> list[Peer]:
         """Omit the peers that have not confirmed the leave. They may have crashed or stopped."""

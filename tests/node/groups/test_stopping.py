@@ -143,6 +143,28 @@ async def test_replica_that_leaves_during_a_partition_reports_its_backlog():
         assert owner.losses["group_dropped_abandoned"] == 3
 
 
+@pytest.mark.parametrize("job_count", [10, 40])
+@virtual
+async def test_last_replicas_that_stop_in_turn_report_exactly_what_is_lost(job_count):
+    async def work(worker, message):
+        await asyncio.sleep(6.5 if worker is first else 0.5)
+
+    async with cluster(1) as net:
+        options = {"work": work, "is_open": False}
+        first, last = [await start(net, f"w#{number}", **options) for number in range(2)]
+        await publish(net[0], job_count)
+        await asyncio.sleep(1.0)
+        first.gate.set()
+        stopping = asyncio.create_task(first.stop())
+        await asyncio.sleep(5.0)
+        last.gate.set()
+        await last.stop()
+        await stopping
+        lost_count = job_count - len(first.handled) - len(last.handled)
+        assert (first.losses.total(), last.losses.total()) == (0, lost_count)
+        assert bool(lost_count) == (job_count == 40)
+
+
 @virtual
 async def test_last_replica_reports_the_share_of_a_draining_one_that_has_just_crashed():
     async with cluster(1, config=PlumtreeConfig(shutdown_timeout=1.0)) as net:

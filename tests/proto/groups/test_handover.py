@@ -15,7 +15,7 @@ from plumtree_quic.proto.groups.handover import Handover
 from plumtree_quic.proto.groups.members import InTransit
 from plumtree_quic.proto.groups.replica import SILENCE_S
 from tests.rigs.marks import rest_slow
-from tests.rigs.replicas import STREAMS, Group
+from tests.rigs.replicas import STREAMS, Group, Host
 
 NAMES = "abcdefgh"
 MAX_ALIVE = 4
@@ -143,6 +143,78 @@ def test_histories_detect_reliance_on_an_unconfirmed_holder(monkeypatch):
     monkeypatch.setattr(Handover, "_confirmed", lambda _, peers: peers)
     with pytest.raises(AssertionError, match="lost jobs in silence"):
         test_no_message_is_lost_in_silence(0)
+
+
+def all_leaving(names, job_count=12):
+    group = Group(names)
+    for number in range(job_count):
+        group.do("publish", names, b"%d" % number)
+    for name in names:
+        group.do("close", name)
+    group.do("settle", 2)
+    return group
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_last_replicas_count_each_loss_once_in_whatever_order_they_stop(seed):
+    rng = Random(seed)
+    names = NAMES[: rng.randint(2, MAX_ALIVE)]
+    group = all_leaving(names)
+    for name in names:
+        group.do("stop_calls", name)
+        for _ in range(rng.randrange(6)):
+            group.do("report", *rng.sample(names, 2))
+    group.do("settle", 3)
+    for name in rng.sample(names, len(names)):
+        group.do("try_to_stop", name)
+    assert (list(group.alive), group.reported_count) == ([], 12)
+
+
+def test_share_of_a_replica_that_stops_first_runs_on_one_that_still_works():
+    group = all_leaving("ab")
+    group.do("stop_calls", "a")
+    run_until_idle(group)
+    assert (group.successes.total(), group.reported_count) == (12, 0)
+
+
+def test_replicas_that_cannot_exchange_their_ranks_each_count_their_own_share():
+    group = all_leaving("ab")
+    group.do("time_out", "a")
+    group.do("time_out", "b")
+    assert group.reported_count == 12
+
+
+def test_replica_does_not_count_the_message_that_a_stopped_one_is_still_running():
+    group = all_leaving("ab", job_count=2)
+    for name in "ab":
+        group.do("take", name)
+    group.do("finish", "a")
+    assert group.hosts["b"].calls
+    for name in "ba":
+        group.do("stop_calls", name)
+        group.do("settle", 2)
+    group.do("try_to_stop", "a")
+    assert (list(group.alive), group.reported_count) == (["b"], 0)
+
+
+def test_replica_counts_its_own_share_if_an_older_one_would_ignore_its_rank(monkeypatch):
+    monkeypatch.setattr(Host, "minor_of", lambda *_: 4)
+    group = all_leaving("ab")
+    group.do("stop_calls", "a")
+    group.do("settle", 2)
+    group.do("try_to_stop", "a")
+    assert 0 < group.reported_count < 12
+
+
+def test_message_that_was_given_back_runs_again_if_the_other_replica_leaves_too():
+    group = Group("ab")
+    group.do("publish", "ab", KEY_OF_B)
+    group.do("take", "b")
+    group.do("leave", "b")
+    group.do("finish", "b", False)
+    group.do("leave", "a")
+    run_until_idle(group)
+    assert (group.successes.total(), group.reported_count) == (1, 0)
 
 
 @pytest.mark.parametrize("end", ["crash", "try_to_stop"])

@@ -360,6 +360,7 @@ REPORT = Report(
     defers_readiness=True,
     dropped=ROWS,
     barriers=((STREAM, 4),),
+    stop_rank=2,
 )
 
 
