@@ -62,6 +62,8 @@ class Handover:
     _responsible_until: float = inf
     # The epoch and number of each publisher's last waiting message when the subscription closed.
     _last_waiting: dict[MemberKey, tuple[int, int]] = attrs.field(factory=dict)
+    # When the newest waiting message of any publisher was published.
+    _last_sent_at: float = -inf
     _ended_at: float = inf
 
     # --- responsibility ---------------------------------------------------------------------------
@@ -82,17 +84,19 @@ class Handover:
             return
         self._assigner.arrived_by = now
         self._responsible_until = now
-        waiting = [(each.stream, each.first) for each in held_back]
-        for stream, state in backlog.streams.items():
-            if state.parcels.held:
-                waiting.append((stream, state.parcels.held.highest))
-        for (origin, epoch), seq in sorted(waiting):
+        waiting = list(held_back)
+        for state in backlog.streams.values():
+            if last := state.parcels.held.highest:
+                waiting += state.parcels.between(last, last)
+        for (origin, epoch), seq in sorted((each.stream, each.first) for each in waiting):
             self._last_waiting[origin] = (epoch, seq)
+        self._last_sent_at = max((each.sent_at for each in waiting), default=-inf)
 
     def on_parcel(self, parcel: Parcel) -> None:
         """Take responsibility for a late parcel that precedes or duplicates a waiting one."""
         origin, epoch = parcel.stream
-        if (epoch, parcel.first) <= self._last_waiting.get(origin, (0, 0)):
+        is_earlier = parcel.sent_at < self._last_sent_at
+        if is_earlier or (epoch, parcel.first) <= self._last_waiting.get(origin, (0, 0)):
             parcel.backdate(self._assigner.arrived_by)
 
     def on_horizon_advanced(self, now: float) -> None:

@@ -103,6 +103,17 @@ def test_last_replica_gives_up_the_order_rather_than_lose_messages(is_durable, s
     assert run(replica, 4.0) == started
 
 
+def test_last_replica_runs_an_earlier_message_that_arrives_after_it_stopped_taking_new_ones():
+    replica = replica_at(1)
+    replica.receive(job(2, OTHER), 1.0)
+    replica.leave(1.0)
+    replica.ignore_later_messages(1.0, ())
+    for seq in (1, 3):
+        late = parcel(seq, seq, key=b"key", sent_at=seq, arrived_at=1.5)
+        replica.receive(late, 1.5, is_forwarded=True)
+    assert run(replica, 1.5) == [1, 2]
+
+
 @pytest.mark.parametrize("is_lifted", [True, False])
 def test_backlog_is_not_overtaken_while_a_keeper_turns_to_the_replica(is_lifted):
     replica = replica_at(1)
