@@ -63,6 +63,10 @@ class Streams:
             return seq - 1
         return self._driver.core.broadcasts.streams.seen_through(origin, epoch, seq)
 
+    def expired_through(self, origin: MemberKey, epoch: int) -> int:
+        """Return the last message that was seen before an epoch expired, or 0."""
+        return self._driver.persistence.past_epochs.seen_through(origin, epoch)
+
     def age_of(self, stream: StreamKey, seq: int) -> float:
         """Return how many seconds ago a message arrived, or 0 if it is no longer cached."""
         known = self._driver.core.broadcasts.streams.by_key.get(stream)
@@ -84,6 +88,11 @@ class Streams:
     def predates_join(self, stream: StreamKey, first: int, last: int) -> bool:
         """See `JoinBaseline.predates_join`."""
         return self._driver.core.broadcasts.baseline.predates_join(stream, first, last)
+
+    def predates_node(self, origin: MemberKey, epoch: int) -> bool:
+        """Return whether an epoch began before this node joined, and has shown no sign of life."""
+        past_epochs = self._driver.persistence.past_epochs
+        return epoch not in self.epochs_of(origin) and past_epochs.predates_join(origin, epoch)
 
     def is_missing(self, stream: StreamKey, seq: int, now: float) -> bool:
         """Return whether this message has not been seen, or an earlier one is still expected."""

@@ -10,7 +10,13 @@ from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.node.pubsub.chunks import DroppedMessage
-from plumtree_quic.node.pubsub.fifo import ExpectsEarlier, IsAwaited, MissingRange, SeenThrough
+from plumtree_quic.node.pubsub.fifo import (
+    ExpectsEarlier,
+    IsAwaited,
+    MissingRange,
+    PredatesNode,
+    SeenThrough,
+)
 from plumtree_quic.node.pubsub.subscription import OrderedSubscription
 from plumtree_quic.proto.groups.backlog import Parcel
 from plumtree_quic.proto.groups.members import InTransit
@@ -42,6 +48,7 @@ class Feed(OrderedSubscription):
         quiet_s: float,
         key_timeout_s: float,
         expects_earlier: ExpectsEarlier,
+        predates_node: PredatesNode,
         when_full: WhenFull,
         buffer_bytes: int,
         make_parcel: MakeParcel,
@@ -50,6 +57,7 @@ class Feed(OrderedSubscription):
         received_through: Callable[[Process, int], int],
         on_held: Callable[[Parcel, float, float], None],
         is_fifo: bool,
+        is_durable: bool,
     ) -> None:
         super().__init__(
             end,
@@ -60,6 +68,8 @@ class Feed(OrderedSubscription):
             quiet_s=quiet_s,
             key_timeout_s=key_timeout_s,
             expects_earlier=expects_earlier,
+            # A durable group is also owed the jobs from before this replica joined.
+            predates_node=(lambda *_: False) if is_durable else predates_node,
             when_full=when_full,
             buffer_bytes=buffer_bytes,
         )

@@ -17,11 +17,13 @@ class Rig:
 
     def __init__(self, items_max=100):
         self.offered_epochs = set()
+        self.old_epochs = set()
         self.queue = HoldBackQueue(
             gap_timeout_s=HOLD_S,
             quiet_s=QUIET_S,
             max_items=items_max,
             expects_earlier=self._expects_earlier,
+            predates_node=lambda _, epoch: epoch in self.old_epochs,
         )
         self.now = 0.0
         self.seen = {}
@@ -470,6 +472,32 @@ def test_expired_origin_that_returns_with_its_store_leaves_a_gap_only_for_what_w
     rig = Rig()
     rig.put(1, 2)
     rig.queue.remove_origin(A)
-    at_once = seqs(rig.put(1, epoch=2, previous=(1, last)))
+    assert rig.put(1, epoch=2, previous=(1, last)) == []
+    at_once = seqs(rig.advance())
     later = seqs(rig.advance(HOLD_S))
     assert (at_once, later) == (([1], []) if last == 2 else ([], [MissingRange(A, 1, 3, 4), 1]))
+
+
+def test_epoch_that_predates_the_node_ends_after_a_quiet_period_and_is_reported_if_it_arrives():
+    rig = Rig()
+    rig.old_epochs.add(1)
+    assert rig.put(1, epoch=2, previous=(1, 4)) == rig.advance(QUIET_S / 2) == []
+    assert seqs(rig.advance(QUIET_S)) == [1]
+    assert rig.put(4) == [MissingRange(A, 1, 4, 4)]
+
+
+def test_epoch_that_predates_the_node_comes_first_if_a_peer_offers_it():
+    rig = Rig()
+    rig.old_epochs.add(1)
+    rig.offered_epochs.add(1)
+    assert rig.put(1, epoch=2, previous=(1, 4)) == rig.advance(HOLD_S / 2) == []
+    rig.offered_epochs.clear()
+    assert seqs(rig.put(1, 2)) == [1, 2]
+    assert seqs(rig.advance(HOLD_S)) == [MissingRange(A, 1, 3, 4), 1]
+
+
+def test_flush_reports_no_gap_for_an_epoch_that_predates_the_node():
+    rig = Rig()
+    rig.old_epochs.add(1)
+    rig.put(1, epoch=2, previous=(1, 4))
+    assert seqs(rig.queue.flush(rig.now)) == [1]

@@ -1,0 +1,94 @@
+"""Remembers enough about past epochs for a FIFO subscription to tell whether it has missed any.
+
+A publisher with a store starts each epoch by naming the last message of the previous one, however
+long ago that was. The core forgets a departed origin within minutes, and a node that joined after
+that has never heard of it. One record per origin therefore outlives the core's state, and is saved
+among the store's outbox values, which older releases ignore.
+"""
+
+import struct
+from collections.abc import Mapping
+
+import attrs
+
+from plumtree_quic.ids import MemberKey
+from plumtree_quic.store.outbox import OutboxStore
+
+# Enough for every member of a large cluster, and for several times as many departed ones.
+MAX_ORIGINS = 4_096
+
+_PREFIX = "epoch "
+_JOINED = _PREFIX + "joined"
+_JOINED_FORMAT = struct.Struct(">Q")
+_RECORD_FORMAT = struct.Struct(">16sQQ")  # origin, epoch, last sequence number
+
+
+@attrs.define(eq=False, repr=False)
+class PastEpochs:
+    """The latest past epoch of each origin, and the last message that this node saw in it."""
+
+    _store: object
+    # The epoch in which this node first joined, or 0 if that is unknown. An older epoch of another
+    # node has a record if this node has ever seen it running.
+    _joined_epoch: int = 0
+    _saved_joined_epoch: int = 0
+    # (epoch, last sequence number or 0) by origin, in the order of their last update.
+    _records: dict[MemberKey, tuple[int, int]] = attrs.field(factory=dict)
+
+    def restore(self, values: Mapping[str, bytes], epoch: int, *, joined: bool) -> dict[str, bytes]:
+        """Load this class's outbox values, and return the others. `epoch` is this node's own."""
+        self._joined_epoch = 0 if joined else epoch
+        is_corrupt = False
+        for name, data in values.items():
+            if name == _JOINED and len(data) == _JOINED_FORMAT.size:
+                (self._joined_epoch,) = _JOINED_FORMAT.unpack(data)
+                self._saved_joined_epoch = self._joined_epoch
+            elif name.startswith(_PREFIX) and len(data) == _RECORD_FORMAT.size:
+                origin, past_epoch, last = _RECORD_FORMAT.unpack(data)
+                self._records[MemberKey(origin)] = past_epoch, last
+            elif name.startswith(_PREFIX):
+                is_corrupt = True
+        if is_corrupt:
+            self._joined_epoch = 0
+        self._records = dict(sorted(self._records.items(), key=lambda item: item[1]))
+        return {name: data for name, data in values.items() if not name.startswith(_PREFIX)}
+
+    def seen_through(self, origin: MemberKey, epoch: int) -> int:
+        """Return the last message that this node saw in an expired epoch, or 0."""
+        past_epoch, last = self._records.get(origin, (0, 0))
+        return last if past_epoch == epoch else 0
+
+    def predates_join(self, origin: MemberKey, epoch: int) -> bool:
+        """Whether an epoch began before this node first joined, and was never seen running."""
+        past_epoch, _ = self._records.get(origin, (0, 0))
+        return epoch < self._joined_epoch and epoch != past_epoch
+
+    def on_member(self, origin: MemberKey, epoch: int, local_epoch: int) -> None:
+        """Record a live member. `local_epoch` decreases if this node corrects its clock."""
+        self._limit_joined_epoch(local_epoch)
+        if epoch < self._joined_epoch:
+            self.record(origin, epoch, 0)
+
+    def record(self, origin: MemberKey, epoch: int, last: int) -> None:
+        """Record the last message that this node saw in an epoch, unless it knows a later one."""
+        if (epoch, last) <= self._records.get(origin, (0, 0)):
+            return
+        self._records.pop(origin, None)
+        self._records[origin] = epoch, last
+        self._save(_PREFIX + origin.hex(), _RECORD_FORMAT.pack(origin, epoch, last))
+        if len(self._records) > MAX_ORIGINS:
+            oldest = next(iter(self._records))
+            # Without its record, the epoch would seem to predate the join, which could hide a gap.
+            self._limit_joined_epoch(self._records.pop(oldest)[0])
+            if isinstance(self._store, OutboxStore):
+                self._store.forget_outbox_value(_PREFIX + oldest.hex())
+
+    def _limit_joined_epoch(self, epoch: int) -> None:
+        self._joined_epoch = min(self._joined_epoch, epoch)
+        if self._joined_epoch != self._saved_joined_epoch:
+            self._saved_joined_epoch = self._joined_epoch
+            self._save(_JOINED, _JOINED_FORMAT.pack(self._joined_epoch))
+
+    def _save(self, name: str, data: bytes) -> None:
+        if isinstance(self._store, OutboxStore):
+            self._store.put_outbox_value(name, data)
