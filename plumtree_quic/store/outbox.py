@@ -89,7 +89,7 @@ class OutboxStore(Protocol):
         """Like `MessageStore.read`. The bundles have neither an offset nor a hop count."""
 
     def put_outbox_value(self, name: str, data: bytes) -> int:
-        """Store a declaration, certificate chain or key, replacing any with the same name."""
+        """Store a value, such as a declaration or a key, replacing any with the same name."""
 
     def forget_outbox_value(self, name: str) -> int:
         """Delete a value."""
