@@ -1,6 +1,7 @@
 """Tracks the messages that a durable subscription has delivered, but not yet acknowledged."""
 
 from collections import OrderedDict
+from collections.abc import Container
 
 import attrs
 
@@ -33,14 +34,21 @@ class Unacked:
     delivered_at: OrderedDict[int, float] = attrs.field(factory=OrderedDict)
     risk: float = 0.0
 
-    def update(self, live_offset: int, now: float) -> None:
-        """Recompute `risk`, and forget the messages that the store must have evicted."""
-        while self.delivered_at:
-            offset, delivered_at = next(iter(self.delivered_at.items()))
+    def update(self, live_offset: int, now: float, held: Container[int] = ()) -> None:
+        """Recompute `risk`, and forget the messages that the store must have evicted.
+
+        The `held` offsets do not count: FIFO order has kept them from the application so far.
+        """
+        self.risk = 0.0
+        evicted = []
+        for offset, delivered_at in self.delivered_at.items():
+            if offset in held:
+                continue
             age = (now - delivered_at) / max(self._store.retention_s, 1.0)
             if (risk := max(age, used_capacity(self._store, live_offset - offset))) <= 1.0:
                 # A burst can fill a small store before even a quick subscriber has acknowledged.
                 self.risk = risk if now - delivered_at >= 1.0 else 0.0
-                return
+                break
+            evicted.append(offset)
+        for offset in evicted:
             del self.delivered_at[offset]
-        self.risk = 0.0

@@ -136,3 +136,23 @@ def test_reader_without_a_store_reports_what_an_older_member_published_during_a_
         await outage.check((1, 3))
 
     run(scenario, None)
+
+
+def test_health_blames_the_subscriber_only_for_messages_that_it_has_been_given():
+    async def scenario(outage):
+        await outage.start("reader", "api")
+        await outage.stop("reader")
+        await outage.publish(1)
+        await outage.stop("api", down_s=FORGOTTEN_S)
+        await outage.start("reader", "api")
+        reader = outage.nodes["reader"]
+        events = reader.subscribe("events", order="fifo", ack="manual", name="reader")
+        await outage.publish(2)
+        await asyncio.sleep(CONFIG.message_cache_ttl - 1)
+        assert events.held == 2
+        assert "has not acknowledged" not in str(reader.health().reasons)
+        await asyncio.sleep(4)
+        assert events.held == 0
+        assert "has not acknowledged" in str(reader.health().reasons)
+
+    run(scenario, MemoryStore(retention_s=2 * CONFIG.message_cache_ttl))
