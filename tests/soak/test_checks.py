@@ -469,21 +469,18 @@ def test_old_message_returns_only_if_a_fault_cost_the_checkpoint(is_graceful, cu
     assert story.violated == violated
 
 
-@pytest.mark.parametrize(
-    ("restarted", "violated"), [(["witness"], []), ([], ["reports are true", "waits are bounded"])]
-)
-def test_reader_forgets_its_predecessor_only_if_all_nodes_were_down(restarted, violated):
+def test_restart_of_all_nodes_excuses_neither_a_false_gap_nor_the_wait_for_it():
     story = Story("fifo declared", "reader-1", "witness")
     sent = story.publish(1.0)
     for name in ("reader-1", "witness"):
         story.call(name, sent, 1.0)
-    for name in (*restarted, "api-1", "reader-1"):
+    for name in ("witness", "api-1", "reader-1"):
         story.processes[name] = story.end(name, 10.0, is_graceful=True, back_at=20.0)
     story["reader-1"].gaps.append(Gap(sent.id.origin, 1, 1, 1))
     later = story.publish(21.0)
     story.call("witness", later, 21.0)
     story.call("reader-1", later, 141.0)
-    assert story.violated == violated
+    assert story.violated == ["reports are true", "waits are bounded"]
 
 
 @pytest.mark.parametrize(("acked_at", "violated"), [(42.0, []), (40.0, ["reports are true"])])

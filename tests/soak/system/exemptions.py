@@ -397,25 +397,6 @@ def resent_by_a_returning_peer(history, receivers, sent):
                 yield partition
 
 
-def _forgetful_restarts(history, receivers, sent):
-    """Yield the downtimes of all nodes, for a FIFO reader and a publisher with a store."""
-    plan = history.plan
-    if "fifo" in plan and receivers[0].role == "reader" and plan.has_store(sent.publisher.name):
-        for downtime in events.downtimes_of(history, history.processes_of(WITNESS)):
-            yield attrs.evolve(downtime, kind="long downtime")
-
-
-@excuses("overdue", "repeated gap")
-def no_checkpoint_survived(history, receivers, sent):
-    """After all nodes were down, a reader cannot tell whether its predecessor had a message.
-
-    Its store does not help, because the record of an absent publisher expires within minutes.
-    """
-    for downtime in _forgetful_restarts(history, receivers, sent):
-        if sent.began_at < downtime.began_at:
-            yield downtime
-
-
 @excuses("evicted")
 def acknowledged_after_retention(history, receivers, sent, at):
     """A store that evicts a waiting message cannot know that its subscriber will still get it."""
@@ -754,17 +735,6 @@ def behind_a_gap_or_key(history, receivers, sent):
 
 
 @excuses("wait")
-def behind_a_forgotten_process(history, receivers, sent):
-    """FIFO waits for the gap of `no_checkpoint_survived`. A restart begins that wait again."""
-    for downtime in _forgetful_restarts(history, receivers, sent):
-        ended_at = downtime.ended_at + history.plan.cache_ttl_s
-        for process in receivers:
-            if downtime.ended_at < process.ready_at < ended_at:
-                ended_at = process.ready_at + history.plan.cache_ttl_s
-        yield attrs.evolve(downtime, ended_at=ended_at)
-
-
-@excuses("wait")
 def behind_an_unreadable_job(history, receivers, sent):
     """A new reader cannot see an earlier job's key, so it waits until that job is finished."""
     if receivers[0].role != "worker" or "keys" not in history.plan:
@@ -859,18 +829,6 @@ def job_has_just_failed(history, sample, reason):
     for each in history.resolutions if "failed" in reason else ():
         if each.process is sample.process and first < each.began_at < last:
             yield Event("failing call", [each.process.name], first, last)
-
-
-@excuses("health")
-def unacknowledged_behind_a_gap(history, sample, reason):
-    """The wait of `behind_a_forgotten_process` can outlast the 90 s of rule 5."""
-    receivers = [each for each in history.processes if each.name == sample.process.name]
-    for sent in history.sent if "has not acknowledged" in reason else ():
-        ended_at = sent.began_at + history.plan.cache_ttl_s
-        is_waiting = sample.process.arrivals.get(sent.number, inf) > sample.at
-        for downtime in _forgetful_restarts(history, receivers, sent):
-            if is_waiting and downtime.began_at < sent.began_at < sample.at < ended_at:
-                yield attrs.evolve(downtime, ended_at=ended_at)
 
 
 @excuses("health")

@@ -100,8 +100,7 @@ def reportable(history, process, at, reason, counted):
             use = first_use("evicted", history, receivers, sent, at)
             use = use or _use_for_gap(history, receivers, sent)
         elif reason != "order_late" and _has_arrived(receivers, sent, at):
-            is_gap = reason == "order_gaps"
-            use = first_use("repeated gap", history, receivers, sent) if is_gap else None
+            use = None
         else:
             use = _use_for_gap(history, receivers, sent)
         if use is not None:
