@@ -597,6 +597,18 @@ def test_health_returns_unless_its_cause_remains(name, denied_until, violated):
     assert story.violated == violated
 
 
+@pytest.mark.parametrize(("heard_at", "is_lost"), [(20.0, False), (1.0, True)])
+def test_denial_excuses_a_message_until_its_crashed_publisher_has_resent_it(heard_at, is_lost):
+    story = Story("private policies stores", "reader-1", "witness")
+    sent = story.publish(1.0)
+    story.history.audiences[sent.id] = {"reader-1", "witness"}
+    story.end("api-1", 1.1, is_graceful=False, back_at=20.0)
+    story["witness"].arrivals[sent.number] = heard_at
+    story.call("witness", sent, heard_at)
+    story.history.own_denials["reader-1", "orders.eu"].append(Event("denial", [], 15.0, inf))
+    assert ("no loss" in story.violated) == is_lost
+
+
 def test_uses_are_counted_and_a_graceful_plan_allows_none_for_a_fault(group):
     sent = group.publish(1.0)
     group.call("worker#1", sent, 1.0)

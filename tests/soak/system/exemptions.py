@@ -183,6 +183,10 @@ def denied_before_delivery(history, receivers, sent):
         return
     key = receivers[0].name, sent.topic
     due_at, _ = events.due_at(history, sent, receivers)
+    # If its publisher crashed before it had spread, the next process sends it from the store.
+    heard = [each.arrivals.get(sent.number, inf) for each in history.processes_of(WITNESS)]
+    if sent.publisher.crashed_at < (heard_at := min(heard, default=inf)) < inf:
+        due_at, _ = events.due_at(history, _resent(history, sent, heard_at), receivers)
     if receivers[0].identity not in history.audiences[sent.id]:  # by the publisher's policy
         yield Event("denial", [receivers[0].name], sent.began_at, due_at), EXPIRED
     for denial in history.own_denials[key]:
@@ -193,6 +197,12 @@ def denied_before_delivery(history, receivers, sent):
         for denial in history.denials[key]:
             if denial.overlaps(sent.began_at, due_at):
                 yield denial, EXPIRED
+
+
+def _resent(history, sent, at):
+    """Return a message as if the process of its publisher that ran at `at` published it then."""
+    publisher = [p for p in history.processes_of(sent.publisher.name) if p.started_at <= at][-1]
+    return attrs.evolve(sent, publisher=publisher, began_at=at, accepted_at=at)
 
 
 @excuses("not received")
