@@ -69,15 +69,19 @@ class Courier:
                         await self._send(*target, [])
                 except PlumtreeError:
                     group.on_failure(target[0], time.monotonic())
-            if (lift := group.take_lift()) is not None:
-                with contextlib.suppress(PlumtreeError):  # the barriers then time out
-                    await self._call(group.ledger.handler, *lift, FIRST_CALL_TIMEOUT_S)
+            if lifts := group.take_lifts():
+                await asyncio.gather(*(self._lift(*each) for each in lifts))
             delay_s = group.delay_s
             await asyncio.sleep(MIN_INTERVAL_S)
             if delay_s > 0:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(None if delay_s == inf else delay_s):
                         await self.wake.wait()
+
+    async def _lift(self, target: Process, member: NodeId, offer: Offer) -> None:
+        handler = self._group.ledger.handler
+        with contextlib.suppress(PlumtreeError):  # the barriers then time out
+            await self._call(handler, target, member, offer, FIRST_CALL_TIMEOUT_S)
 
     async def _offer(
         self, target: Process, member: NodeId, stream: Process, seqs: Intervals

@@ -156,8 +156,8 @@ class KeptGroup:
     others: OtherKeepers = attrs.field(factory=OtherKeepers)
     uncovered_streams: list[Process] = attrs.field(factory=list)
     _visit: _Visit | None = None
-    # An earlier visit, whose replica still holds back messages for this keeper.
-    _unlifted: _Visit | None = None
+    # The earlier targets that still hold back messages for this keeper.
+    _unlifted: dict[Process, None] = attrs.field(factory=dict)
     _failing_since: float = inf
     # What the replicas held, and the other keepers claimed, when this node left.
     _handed_over: list[SeqSets[Process]] = attrs.field(factory=list)
@@ -182,6 +182,7 @@ class KeptGroup:
         if replicas.keys() == self.replicas.keys():
             return False
         for process in sorted(self.replicas.keys() - replicas.keys()):
+            self._unlifted.pop(process, None)
             answer = self.replicas.pop(process).answer
             if answer is not None and not answer.is_leaving:
                 self.ledger.on_crash(process, answer.announced)
@@ -219,7 +220,7 @@ class KeptGroup:
             visit = None
         if visit is None or ranks[visit.target] != best:
             if visit is not None and visit.barriers:
-                self._unlifted = visit
+                self._unlifted[visit.target] = None
             visit = self._visit = self._begin([each for each in ranks if ranks[each] == best], now)
         if visit and self._needs_call(visit):
             return visit.target, visit.session.node_id
@@ -314,19 +315,19 @@ class KeptGroup:
         )
         return visit.offer
 
-    def take_lift(self) -> tuple[Process, NodeId, Offer] | None:
-        """Return a call that lifts the barriers at an earlier target, once they are not needed.
+    def take_lifts(self) -> list[tuple[Process, NodeId, Offer]]:
+        """Return the calls that lift the barriers at earlier targets, once they are not needed.
 
-        That replica passes them on, so they would hold up all replicas until they time out.
+        Those replicas pass them on, so they would hold up all replicas until they time out.
         """
-        former = self._unlifted
         visit = self._visit
-        if former is None or visit is None or not visit.is_greeted or visit.barriers:
-            return None
-        self._unlifted = None
-        if former.target not in self.replicas or former.target == visit.target:
-            return None
-        return former.target, former.session.node_id, Offer(receiver_epoch=former.target[1])
+        if visit is None or not visit.is_greeted or visit.barriers:
+            return []
+        targets = [each for each in self._unlifted if each != visit.target]
+        self._unlifted.clear()
+        return [
+            (each, self.replicas[each].node_id, Offer(receiver_epoch=each[1])) for each in targets
+        ]
 
     def on_answer(self, offer: Offer, answer: Answer, now: float) -> None:
         """Apply an answer, unless the keeper has turned away from that replica meanwhile."""
