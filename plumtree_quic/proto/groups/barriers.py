@@ -1,9 +1,9 @@
 """Holds back a publisher's messages while a keeper has earlier ones to send.
 
 A barrier applies to one publisher, and its messages wait outside the schedule. Other publishers'
-messages wait only while the barrier is fresh (see reservations.py, and rule 8 in replica.py). A
-replica also sets barriers for itself, at the messages that FIFO order holds back, and for a joining
-replica (see horizon.py).
+messages wait only while the barrier is fresh (see reservations.py), or while the group starts or
+stops (rule 8 in replica.py). A replica also sets barriers for itself, at the messages that FIFO
+order holds back, and for a joining replica (see horizon.py).
 """
 
 import heapq
@@ -21,11 +21,12 @@ BARRIER_TIMEOUT_S = 6.0
 # How long a replica waits for declined messages that are behind a barrier. A keeper sets
 # one for a moment whenever it turns to a replica, but must not hold up other publishers for long.
 MAX_DECLINED_WAIT_S = 2.0
-# The rate at which that allowance returns while no barrier is in the way. Without the wait, two
-# calls for one key can overlap.
+# The rate at which that allowance returns while no barrier is in the way.
 DECLINED_WAIT_REFILL = 0.1
-# How long a barrier is fresh after it was set or moved. A working keeper needs a few round trips.
-FRESH_S = 2.0
+# How long a barrier is fresh after it was set or moved. This outlasts a call that times out.
+FRESH_S = 5.0
+# A keeper that is sending its messages moves its barrier within a few round trips.
+MOVING_S = 2.0
 
 
 @attrs.define(eq=False, repr=False)
@@ -84,6 +85,10 @@ class Barriers:
         """Whether a message must wait."""
         origin, epoch = stream
         return origin in self.active and (epoch, seq) >= self.active[origin]
+
+    def is_moving(self, now: float) -> bool:
+        """Whether a keeper is making progress."""
+        return any(now < until - FRESH_S + MOVING_S for until in self.fresh_until.values())
 
     def may_wait_for(self, declined: Declined | None, now: float) -> bool:
         """Whether all publishers' later messages may wait for these. None ends the last wait."""

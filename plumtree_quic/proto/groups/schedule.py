@@ -1,7 +1,7 @@
 """Chooses which of a replica's own messages starts next."""
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from hashlib import blake2b
 from typing import NamedTuple
 
@@ -45,6 +45,8 @@ class Schedule:
         awaited_counter: the newest report that must be delivered for work to continue.
         remote_keys: the digests of the keys that other replicas are running.
         predecessors: for each declined message, the earlier one of its key that the decliner runs.
+        is_withheld: tells the messages that the replica has promised not to start. When one of them
+            is next, `take` returns nothing and resets this, so that the promise can be withdrawn.
     """
 
     _concurrency: int
@@ -54,6 +56,7 @@ class Schedule:
     awaited_counter: int = 0
     remote_keys: set[bytes] = attrs.field(factory=set)
     predecessors: dict[Entry, Entry] = attrs.field(factory=dict)
+    is_withheld: Callable[[Entry], bool] | None = None
     _queue: KeyedQueue[Entry] = attrs.field(factory=KeyedQueue)
     # Messages that are next for their key, but could not start.
     _blocked: deque[Entry] = attrs.field(factory=deque)
@@ -127,6 +130,10 @@ class Schedule:
             other = self._peek(backlog, declined)
             self.update_isolation(delivered_counter, next_counter, now)
             if (entry := self._choose(other, backlog, now, is_complete=is_complete)) is None:
+                break
+            if self.is_withheld is not None and self.is_withheld(entry):
+                self.is_withheld = None
+                self._blocked.appendleft(entry)
                 break
             level = backlog.suspicion_of(entry)
             is_suspect = level is Suspicion.SUSPECT

@@ -125,6 +125,28 @@ async def test_restarted_replica_keeps_the_order_during_a_long_catch_up():
 
 @pytest.mark.parametrize("count", [1, 3])
 @virtual
+async def test_replicas_that_stop_with_part_of_the_backlog_keep_the_order(count):
+    async with cluster(1, config=CONFIG) as net:
+        shop = Shop(net)
+        far = await shop.open("far")
+        near = await shop.open("near")
+        await shop.add(1)
+        await shop.stop()
+        await shop.publish(KEYS, interval_s=INTERVAL_S, node=far, padding=30_000)
+        await asyncio.sleep(1)
+        await take_turns(shop, [near], 2)
+        net.delay(0.1, far)
+        workers = [await start_replica(shop, f"billing#new{each}") for each in range(count)]
+        while not any(each.group.replica.backlog.entries for each in workers):
+            await asyncio.sleep(0.01)
+        await asyncio.sleep(0.1)
+        await shop.stop()
+        await shop.add(1)
+        await assert_ordered(shop)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+@virtual
 async def test_replacements_merge_the_backlogs_of_a_fast_and_a_slow_keeper(count):
     async with cluster(1, config=CONFIG) as net:
         shop = Shop(net)

@@ -11,6 +11,7 @@ from plumtree_quic.messages.groups import ForwardedBundle, Mark, Suspicion
 from plumtree_quic.messages.keepers import KEEP_PREFIX, Question
 from plumtree_quic.node.groups import offers
 from plumtree_quic.proto.groups import answers
+from plumtree_quic.proto.groups.barriers import FRESH_S
 from plumtree_quic.proto.groups.witnesses import MAX_WAIT_S
 from plumtree_quic.proto.keepers import directory
 from plumtree_quic.proto.keepers.directory import MAX_LEDGERS_PER_IDENTITY
@@ -169,7 +170,7 @@ async def test_keeper_delays_only_its_own_messages():
         # They have the same keys as the other publisher's messages.
         await evil.broadcast_many([b"%d" % (10_000 + each) for each in range(2_000)], "orders")
         await shop.publish(20)
-        await asyncio.sleep(3)
+        await asyncio.sleep(FRESH_S + 1)
         assert sorted(shop.calls) == list(range(20))
         holding.cancel()
         await starting

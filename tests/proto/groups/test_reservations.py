@@ -8,6 +8,7 @@ from plumtree_quic.proto.groups.backlog import Declined
 from plumtree_quic.proto.groups.barriers import FRESH_S, Barriers
 from plumtree_quic.proto.groups.replica import MAX_RECOVERY_S, RECOVERY_S, Replica
 from plumtree_quic.proto.groups.reservations import MAX_RESERVATION_S
+from plumtree_quic.proto.keepers.kept_group import CALL_TIMEOUT_S
 from tests.proto.groups.test_replica import STREAM, A, B, Members, exchange, parcel, work_off
 
 API = NodeId("spiffe://shop/api")
@@ -126,15 +127,26 @@ def test_backlog_is_not_overtaken_while_a_keeper_turns_to_the_replica(is_lifted)
     assert run(replica, 1.0 + FRESH_S) == ([1, 2, 3, 4] if is_lifted else [2, 4])
 
 
+def test_backlog_is_not_overtaken_while_a_call_of_the_keeper_times_out():
+    replica = replica_at(1)
+    replica.set_barriers(API, ((STREAM, 1),), 1.0)
+    for each in (job(1), job(2, OTHER)):
+        replica.receive(each, 1.0)
+    lifted_at = 1.5 + CALL_TIMEOUT_S
+    assert run(replica, 1.0) + run(replica, 3.0) + run(replica, lifted_at) == []
+    replica.set_barriers(API, (), lifted_at)
+    assert run(replica, lifted_at) == [1, 2]
+
+
 def test_barrier_that_moves_twice_in_a_row_keeps_the_order(monkeypatch):
     monkeypatch.setattr(assigner, "SLICE_MESSAGES", 2)
     replica = replica_at(1)
     replica.set_barriers(API, ((STREAM, 1),), 1.0)
     replica.receive(parcel(1, 8, key=b"key"), 1.0)
     run(replica, 1.0 + FRESH_S)
-    replica.set_barriers(API, ((STREAM, 5),), 3.0)
-    replica.set_barriers(API, (), 3.0)
-    assert run(replica, 3.0) == list(range(1, 9))
+    replica.set_barriers(API, ((STREAM, 5),), 1.0 + FRESH_S)
+    replica.set_barriers(API, (), 1.0 + FRESH_S)
+    assert run(replica, 1.0 + FRESH_S) == list(range(1, 9))
 
 
 @pytest.mark.parametrize(("is_moving", "wait_s"), [(True, MAX_RECOVERY_S), (False, RECOVERY_S)])
@@ -182,8 +194,8 @@ def test_messages_that_barriers_release_together_are_merged():
     for each in (job(1), job(2, OTHER), job(3), job(4, OTHER)):
         replica.receive(each, 1.0)
     assert run(replica, 1.0 + FRESH_S) == []
-    replica.set_barriers(API, (), 3.5)
-    assert run(replica, 3.5) == [1, 2, 3, 4]
+    replica.set_barriers(API, (), 1.5 + FRESH_S)
+    assert run(replica, 1.5 + FRESH_S) == [1, 2, 3, 4]
 
 
 @pytest.mark.parametrize(("has_left", "started"), [(True, [1]), (False, [])])

@@ -468,17 +468,6 @@ def group_was_split(history, first, second):
             yield partition
 
 
-@excuses("overlap")
-def unreadable_job_was_kept(history, first, second):
-    """A replica cannot see the key of a job that it declined, and waits only 2 s for its keeper."""
-    kept, later = sorted((first, second), key=lambda call: call.sent.began_at)
-    replica = later.process
-    if replica.identity not in history.audiences.get(kept.sent.id, [replica.identity]):
-        for blackout in keepers.blackouts_after(history, kept.sent):
-            if blackout.overlaps(replica.started_at, kept.started_at):
-                yield Event("denial", [replica.name], blackout.began_at, kept.ended_at)
-
-
 @excuses("repeat")
 def no_keeper_knew_the_result(history, first, second):
     """All replicas ended, and no keeper that the new ones could reach had heard of the call."""
