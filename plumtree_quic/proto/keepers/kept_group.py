@@ -311,6 +311,7 @@ class KeptGroup:
             questions=tuple(islice(visit.questions, max_questions)),
             barriers=self._barriers(visit),
             done=() if visit.is_greeted else ledger.handled_rows(),
+            dropped=() if visit.is_greeted else ledger.dropped.rows(MAX_RANGES),
             marks=() if visit.is_greeted else ledger.worst_marks(),
         )
         return visit.offer

@@ -422,14 +422,17 @@ async def test_finished_and_failed_jobs_of_a_bundle_do_not_run_again():
 
 
 @virtual
-async def test_failure_is_not_hidden_by_a_named_keeper():
+async def test_named_keeper_passes_a_failure_on_to_a_returning_publisher():
     async with cluster(0) as net:
         shop, store = Shop(net, call_s=1, keepers="/node/archive"), MemoryStore()
         await net.node("archive", store=MemoryStore()).start()
         await declare(shop, store=store)
         await shop.add(1)
 
+        attempts = []
+
         async def fail_later(worker, message):
+            attempts.append(message.id)
             await asyncio.sleep(3)
             raise GiveUp("a bug")
 
@@ -442,6 +445,7 @@ async def test_failure_is_not_hidden_by_a_named_keeper():
         web = await shop.open(store=store)
         await asyncio.sleep(40)
         assert [job.id for job in await web.failed("g")] == [receipt.id]
+        assert len(attempts) == 1
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
