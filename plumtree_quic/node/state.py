@@ -68,7 +68,7 @@ class NodeState:
         are_clients_busy: returns True while control socket clients are still acking messages.
         accepts_broadcasts: set to False when shutdown starts to flush the accepted broadcasts.
         is_stopping: whether `leave` or `shutdown` was called. `drain` does not set it.
-        has_stopped_work: set after step 2 of a shutdown. `drain` does not set it either.
+        has_stopped_work: set after step 2 of a shutdown, or by an abort. `drain` does not set it.
         work_allowed: set once application code may run, which waits for the shared maps to load.
         links_closed: set when shutdown has closed the links and the store.
         closed: set when shutdown is complete.
@@ -135,7 +135,8 @@ class NodeState:
         With `ignores_drain`, they are disabled only once the subscribers have stopped.
         """
         self.check_loop()
+        driver = self.driver()
         is_accepted = self.accepts_broadcasts or (ignores_drain and not self.has_stopped_work)
-        if not is_accepted and self.phase == "draining":
+        if not is_accepted:
             raise NodeClosed("the node is draining and no longer accepts broadcasts")
-        return self.driver()
+        return driver

@@ -294,6 +294,34 @@ def test_from_env_nodes_and_crashes_work_in_virtual_time():
     run_in_virtual_time(scenario())
 
 
+@pytest.mark.parametrize("is_leaving", [False, True])
+def test_crashed_node_stores_no_dead_letter_for_an_interrupted_retry(is_leaving):
+    async def scenario():
+        store = MemoryStore()
+        failed = asyncio.Event()
+        async with cluster(1) as net, net.node("b", store=store) as node:
+
+            @node.subscriber("orders", retries=5, dead_letter="failed")
+            async def charge(message):
+                failed.set()
+                raise ConnectionError
+
+            await net.converged()
+            await net[0].broadcast(b"order", "orders")
+            await failed.wait()
+            stop = asyncio.create_task(node.leave() if is_leaving else node.wait_closed())
+            await asyncio.sleep(0.01)
+            net.crash("b")
+            await node.wait_closed()
+            await stop
+            letters = net[0].subscribe("failed")
+            async with net.node("b", store=store):
+                await asyncio.sleep(60)
+                assert letters.pending == 0
+
+    run_in_virtual_time(scenario())
+
+
 async def wait_for_nothing():
     await asyncio.Event().wait()
 
