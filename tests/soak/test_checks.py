@@ -499,6 +499,35 @@ def test_running_node_must_count_what_on_gap_announces():
     assert story.violated == ["losses are reported"]
 
 
+@pytest.mark.parametrize(
+    ("features", "holder_back_at", "is_reported", "violated"),
+    [
+        ("fifo", 30.0, True, []),
+        ("fifo", 30.0, False, ["losses are reported"]),
+        ("fifo", 19.0, False, ["no loss"]),
+        ("fifo stores", 30.0, False, ["no loss"]),
+        ("", 30.0, False, ["no loss"]),
+    ],
+)
+def test_fifo_skips_an_earlier_process_only_if_nobody_could_reveal_its_message(
+    features, holder_back_at, is_reported, violated
+):
+    story = Story(features, "reader-2", "witness")
+    story.partition("api-1", 1.0, 18.0)
+    story.partition("api-2", 1.0, holder_back_at)
+    early = story.publish(2.0)
+    story["api-2"].arrivals[early.number] = 2.0
+    story.call("witness", early, holder_back_at)
+    story.processes["api-1"] = story.end("api-1", 10.0, is_graceful=True, back_at=12.0)
+    late = story.publish(20.0)
+    for name in ("reader-2", "witness"):
+        story[name].arrivals[late.number] = 20.0
+        story.call(name, late, 20.0)
+    if is_reported:
+        story["reader-2"].losses.append((31.0, "order_late", 1))
+    assert story.violated == violated
+
+
 def test_retry_that_a_stop_cuts_short_must_be_reported():
     story = Story("retries", "reader-2")
     story.call("reader-2", story.publish(1.0, failures=ALWAYS), 1.0, "failed")

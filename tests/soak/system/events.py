@@ -34,6 +34,14 @@ def partitions_of(history, processes):
     ]
 
 
+def is_separated(history, one, other, at):
+    """Whether a partition or a pause was between two nodes at this time."""
+    return any(
+        each.overlaps(at, at) and not {one.name, other.name} <= each.names
+        for each in partitions_of(history, [one, other])
+    )
+
+
 def downtimes_of(history, processes):
     """Yield the periods from a node's stop or crash until one of its later processes was ready."""
     for index, old in enumerate(processes[:-1]):

@@ -177,6 +177,33 @@ def _is_revealed(history, receivers, sent):
 
 
 @excuses("not received")
+def fifo_moved_on_to_next_process(history, receivers, sent):
+    """All of its holders were cut off when a message of its publisher's next process arrived.
+
+    Without a store, that process cannot say where the previous one ended.
+    """
+    publisher = sent.publisher
+    is_fifo = "fifo" in history.plan and receivers[0].role != WITNESS
+    if not is_fifo or history.plan.has_store(publisher.name):
+        return
+    later = [
+        each.number
+        for each in history.sent
+        if each.publisher.name == publisher.name and publisher.ended_at <= each.publisher.started_at
+    ]
+    for receiver in receivers:
+        at = min((receiver.arrivals.get(number, inf) for number in later), default=inf)
+        holders = [
+            each
+            for each in history.processes
+            if each.arrivals.get(sent.number, inf) <= at < each.ended_at
+        ]
+        if at < inf and all(events.is_separated(history, receiver, each, at) for each in holders):
+            _, outages = events.due_at(history, sent, [receiver])
+            yield from ((each, EXPIRED) for each in outages if each.kind in ("partition", "pause"))
+
+
+@excuses("not received")
 def denied_before_delivery(history, receivers, sent):
     """The reader's own policy, or that of the key's holders, denied it while it was undelivered."""
     if not history.plan.has_spy or sent.id not in history.audiences:
