@@ -818,18 +818,15 @@ def test_replacement_that_is_stopped_again_keeps_the_order_if_it_has_a_keeper(is
     assert story.violated == violated
 
 
-@pytest.mark.parametrize(
-    ("readers", "violated"),
-    [({"worker"}, []), ({"worker", "worker-green"}, ["keys do not overlap"])],
-)
-def test_kept_job_overlaps_only_with_a_replica_that_cannot_read_it(readers, violated):
+@pytest.mark.parametrize("readers", [{"worker"}, {"worker", "worker-green"}])
+def test_kept_job_excludes_its_key_even_at_a_replica_that_cannot_read_it(readers):
     story = Story("groups durable keys private", "worker#1", "worker#2", "worker-green#3")
     kept = story.publish(19.0)
     story.history.audiences[kept.id] = readers
     story.black_out(10.0, 20.0)
     story.call("worker#2", kept, 21.0)
     story.call("worker-green#3", story.publish(21.0), 21.5)
-    assert story.violated == violated
+    assert story.violated == ["keys do not overlap"]
 
 
 @pytest.mark.parametrize("is_kept", [True, False])
