@@ -120,6 +120,27 @@ def test_message_that_can_succeed_is_not_dead_lettered(group):
 
 
 @pytest.mark.parametrize(
+    ("cut_off", "healed_at", "is_stopping", "is_excused"),
+    [
+        ("worker#1", 20.0, True, True),
+        ("worker#1", 20.0, False, False),
+        ("worker#1", 9.0, True, False),
+        ("api-2", 20.0, True, False),
+    ],
+)
+def test_stopping_replica_dead_letters_a_retry_only_if_it_reaches_no_other(
+    group, cut_off, healed_at, is_stopping, is_excused
+):
+    sent = group.publish(1.0, failures=1)
+    group.partition(cut_off, 1.0, healed_at)
+    group.call("worker#1", sent, 9.0, "failed")
+    if is_stopping:
+        group.end("worker#1", 9.9, is_graceful=True)
+    group.history.dead_letters[GROUP, sent.number] = "ConnectionError"
+    assert group.violated == ([] if is_excused else ["only failures are dead-lettered"])
+
+
+@pytest.mark.parametrize(
     ("loss", "unreported"),
     [
         ((9.0, "group_dropped_abandoned", 2), 0),

@@ -385,6 +385,19 @@ def keepers_out_of_reach(history, process, sent):
         yield Event("no keeper", names, process.stopping_at, process.closed_at)
 
 
+@excuses("dead letter")
+def stopped_without_reachable_replica(history, process, sent):
+    """A plain group's replica that stops while cut off from all others must act as the last one."""
+    if process.role != "worker" or "durable" in history.plan:
+        return
+    at = max(process.stopping_at, history.calls_of(GROUP, sent)[-1].ended_at)
+    replicas = history.processes_of(GROUP)
+    staying = [each for each in replicas if each.ready_at < at < each.served_until]
+    if at < inf and all(events.is_separated(history, process, each, at) for each in staying):
+        partitions = events.partitions_of(history, [process, *staying])
+        yield from (each for each in partitions if each.overlaps(at, at))
+
+
 # --- a report is false, or is not about a message -------------------------------------------------
 
 
