@@ -188,6 +188,11 @@ class Offers:
         # A keeper has only the messages since it started, unless its store is older.
         return self._has_named_keeper(sent_at)
 
+    def outlives_publisher(self, stream: Process) -> bool:
+        """Whether a stream's backlog is known to remain in a store if its publisher stops."""
+        oldest = next(self._replica.backlog.between(stream, 1, MAX_SEQ), None)
+        return self.has_outbox(stream) or self._has_named_keeper(oldest.sent_at if oldest else inf)
+
     def check(self, now: float) -> None:
         """Warn if durability is absent."""
         for keeper, bucket in list(self._buckets.items()):
