@@ -156,3 +156,24 @@ def test_health_blames_the_subscriber_only_for_messages_that_it_has_been_given()
         assert "has not acknowledged" in str(reader.health().reasons)
 
     run(scenario, MemoryStore(retention_s=2 * CONFIG.message_cache_ttl))
+
+
+def test_new_queue_group_does_not_wait_for_what_predates_its_replica():
+    async def scenario(outage):
+        await outage.start("api")
+        await outage.publish(3)
+        await outage.stop("api", down_s=FORGOTTEN_S)
+        await outage.start("seed", "reader", "api")
+        received = []
+
+        async def handle(message):
+            received.append(message.payload)
+
+        options = {"order": "fifo", "group": "readers", "key": lambda message: message.origin}
+        outage.nodes["reader"].subscriber("events", handle, **options)
+        await asyncio.sleep(PROMPT_S)
+        await outage.nodes["api"].broadcast(b"new", "events")
+        await asyncio.sleep(PROMPT_S)
+        assert received == [b"new"]
+
+    run(scenario, None)
