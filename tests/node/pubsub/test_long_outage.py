@@ -138,6 +138,28 @@ def test_reader_without_a_store_reports_what_an_older_member_published_during_a_
     run(scenario, None)
 
 
+def test_gap_is_reported_even_if_its_publisher_is_forgotten_during_the_wait():
+    async def scenario(outage):
+        await outage.start("reader", "api")
+        reader = outage.nodes["reader"]
+        events = reader.subscribe("events", order="fifo", gap_timeout=FORGOTTEN_S)
+        await outage.publish(1)
+        with outage.net.partition("reader"):
+            await outage.publish(2)
+            await asyncio.sleep(6 * RETENTION_S)
+        await asyncio.sleep(60)
+        await outage.publish(1)
+        await outage.stop("api")
+        assert events.held == 1
+        assert (await anext(events)).seq == 1
+        gap = await anext(events)
+        assert isinstance(gap, Gap)
+        assert (gap.first, gap.last) == (2, 3)
+        assert (await anext(events)).seq == 4
+
+    run(scenario, None)
+
+
 def test_health_blames_the_subscriber_only_for_messages_that_it_has_been_given():
     async def scenario(outage):
         await outage.start("reader", "api")
