@@ -549,6 +549,22 @@ def test_fifo_skips_an_earlier_process_only_if_nobody_could_reveal_its_message(
     assert story.violated == violated
 
 
+def test_fifo_skip_is_not_excused_by_a_later_process_that_outlives_the_holders():
+    story = Story("fifo", "reader-2", "witness")
+    story.partition("api-1", 1.0, 8.0)
+    early = story.publish(2.0)
+    story["witness"].arrivals[early.number] = 8.0
+    story.call("witness", early, 8.0)
+    for name, at in [("api-1", 10.0), ("witness", 30.0), ("reader-2", 35.0)]:
+        story.processes[name] = story.end(name, at, is_graceful=True, back_at=at + 1.0)
+    late = story.publish(40.0)
+    for name in ("reader-2", "witness"):
+        story[name].arrivals[late.number] = 40.0
+        story.call(name, late, 40.0)
+    story["reader-2"].losses.append((41.0, "order_late", 1))
+    assert "no loss" in story.violated
+
+
 def test_retry_that_a_stop_cuts_short_must_be_reported():
     story = Story("retries", "reader-2")
     story.call("reader-2", story.publish(1.0, failures=ALWAYS), 1.0, "failed")
@@ -647,9 +663,14 @@ def test_health_returns_unless_its_cause_remains(name, denied_until, violated):
     assert story.violated == violated
 
 
-@pytest.mark.parametrize(("heard_at", "is_lost"), [(20.0, False), (1.0, True)])
-def test_denial_excuses_a_message_until_its_crashed_publisher_has_resent_it(heard_at, is_lost):
-    story = Story("private policies stores", "reader-1", "witness")
+@pytest.mark.parametrize(
+    ("features", "heard_at", "is_lost"),
+    [("stores", 20.0, False), ("stores", 1.0, True), ("", 20.0, True)],
+)
+def test_denial_excuses_a_message_until_its_crashed_publisher_has_resent_it(
+    features, heard_at, is_lost
+):
+    story = Story(f"private policies {features}", "reader-1", "witness")
     sent = story.publish(1.0)
     story.history.audiences[sent.id] = {"reader-1", "witness"}
     story.end("api-1", 1.1, is_graceful=False, back_at=20.0)

@@ -198,7 +198,7 @@ def fifo_moved_on_to_next_process(history, receivers, sent):
             for each in history.processes
             if each.arrivals.get(sent.number, inf) <= at < each.ended_at
         ]
-        if at < inf and all(events.is_separated(history, receiver, each, at) for each in holders):
+        if holders and all(events.is_separated(history, receiver, each, at) for each in holders):
             _, outages = events.due_at(history, sent, [receiver])
             yield from ((each, EXPIRED) for each in outages if each.kind in ("partition", "pause"))
 
@@ -212,7 +212,8 @@ def denied_before_delivery(history, receivers, sent):
     due_at, _ = events.due_at(history, sent, receivers)
     # If its publisher crashed before it had spread, the next process sends it from the store.
     heard = [each.arrivals.get(sent.number, inf) for each in history.processes_of(WITNESS)]
-    if sent.publisher.crashed_at < (heard_at := min(heard, default=inf)) < inf:
+    heard_at = min(heard, default=inf)
+    if history.plan.has_store(sent.publisher.name) and sent.publisher.crashed_at < heard_at < inf:
         due_at, _ = events.due_at(history, _resent(history, sent, heard_at), receivers)
     if receivers[0].identity not in history.audiences[sent.id]:  # by the publisher's policy
         yield Event("denial", [receivers[0].name], sent.began_at, due_at), EXPIRED
