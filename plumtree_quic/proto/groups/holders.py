@@ -41,12 +41,28 @@ def settle_declined(
         if not holders:
             if pending and not is_kept(stream, (pending[0][0], sent_at)):
                 lost_count += size_of(pending)
+            elif pending:
+                backlog.left_to_keepers.append(backlog.declined[0])
             backlog.pop_declined()
         elif topics and not any(peer.may_read_any(topics) for peer in holders):
             backlog.set_aside_declined()
         else:
             return lost_count, holders
     return lost_count, []
+
+
+def requeue_declined(backlog: Backlog, holder: Peer) -> None:
+    """Wait again for the declined messages that a keeper has passed to `holder`."""
+    items = list(backlog.left_to_keepers)
+    backlog.left_to_keepers.clear()
+    for item in items:
+        state = backlog.streams.get(item.stream)
+        pending = state.declined.within(item.first, item.last) if state else []
+        if holder.holds_any(item.stream, pending):
+            for first, last in pending:
+                backlog.decline(item._replace(first=first, last=last))
+        elif pending:
+            backlog.left_to_keepers.append(item)
 
 
 def queue_hidden(backlog: Backlog, peers: Sequence[Peer], topics: tuple[str, ...]) -> None:

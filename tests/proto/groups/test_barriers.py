@@ -100,6 +100,32 @@ def test_declined_job_waits_for_the_call_that_has_overtaken_it():
     assert work_off(replicas[A], now + 1) == [1]
 
 
+def test_decliner_waits_again_once_a_keeper_has_passed_the_job_to_another_replica(monkeypatch):
+    monkeypatch.setattr(Members, "may_receive", lambda *_: False)
+    options = {"is_keyed": True, "is_durable": True, "is_kept": lambda *_: True}
+    replicas = {each: Replica(Members(each), 2, 100, 1 << 20, 100.0, **options) for each in (A, B)}
+    for each in replicas.values():
+        each.start(0.0)
+    exchange(replicas, 1.0)
+    replicas[B].skip(STREAM, 2, 2, 1.0)  # or the idle stream would be forgotten
+    replicas[B].decline_from((member_key(API), 1), Declined(1, 1, 1, STREAM))
+    for now in range(2, 5):
+        exchange(replicas, now)
+    assert not replicas[B].backlog.declined
+    private = job(1, key=KEY_OF_B)
+    private.entries[1].audience = object()
+    replicas[A].receive(private, 4.0)
+    assert replicas[A].take(4.0) is None
+    exchange(replicas, 4.0)
+    entry, _ = replicas[A].take(4.0)
+    replicas[B].receive(job(2, OTHER, key=KEY_OF_B), 4.0)
+    assert run(replicas[B], 4.0) == []
+    replicas[A].finish(entry, 4.0, is_handled=True)
+    for now in (5.0, 6.0):
+        exchange(replicas, now)
+    assert work_off(replicas[B], 6.0) == [2]
+
+
 def test_decliner_does_not_wait_for_the_promise_of_an_older_replica(monkeypatch):
     monkeypatch.setattr(Members, "minor_of", lambda *_: 4)
     replicas = decliner_and_holder()
