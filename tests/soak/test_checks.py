@@ -641,6 +641,17 @@ def test_new_reader_waits_only_for_earlier_jobs_whose_keys_it_cannot_see(
     assert story.violated == ([] if is_excused else ["waits are bounded"])
 
 
+@pytest.mark.parametrize(("reader_ready_at", "is_excused"), [(0.5, False), (5.0, True)])
+def test_unreadable_job_is_overtaken_only_while_no_reader_runs(reader_ready_at, is_excused):
+    story = Story("groups keys durable", "worker#1", "worker-green#2")
+    story["worker#1"].ready_at = reader_ready_at
+    private = story.publish(1.0)
+    story.history.audiences[private.id] = {"worker"}
+    story.call("worker-green#2", story.publish(2.0, "api-2"), 3.0)
+    story.call("worker#1", private, 6.0)
+    assert ("key order" not in story.violated) is is_excused
+
+
 @pytest.mark.parametrize(("ready_at", "violated"), [(15.0, []), (16.0, ["waits are bounded"])])
 def test_node_is_ready_within_15_s(group, ready_at, violated):
     group["worker#2"].ready_at = ready_at

@@ -714,6 +714,23 @@ def _is_slow_to_offer(history, sent, overtaker):
 
 
 @excuses("overtaken")
+def no_replica_could_decrypt_it(history, done, overtaker):
+    """A kept job loses its place if its key moves on while none of its readers is running."""
+    sent = done.sent
+    audience = history.audiences.get(sent.id)
+    if "durable" not in history.plan or audience is None:
+        return
+    readers = [each for each in history.processes_of(GROUP) if each.identity in audience]
+    for call in history.all_calls(GROUP):
+        at = call.started_at
+        is_later = call.sent.key == sent.key and call.sent.began_at > sent.began_at
+        is_blind = is_later and at <= overtaker.started_at and call.process not in readers
+        if is_blind and not any(each.ready_at <= at < each.ended_at for each in readers):
+            yield Event("denial", [call.process.name], sent.began_at, at)
+            return
+
+
+@excuses("overtaken")
 def arrived_after_its_gap(history, done, overtaker):
     """A job that the replicas had reported as lost, or declined, still arrived."""
     process = overtaker.process
