@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import time
 
 import pytest
 
@@ -125,8 +126,8 @@ async def test_restarted_replica_keeps_the_order_during_a_long_catch_up():
 
 @pytest.mark.parametrize("count", [1, 3])
 @virtual
-async def test_replicas_that_stop_with_part_of_the_backlog_keep_the_order(count):
-    async with cluster(1, config=CONFIG) as net:
+async def test_replicas_with_part_of_the_backlog_stop_promptly_and_keep_the_order(count):
+    async with cluster(1, config=PlumtreeConfig(shutdown_timeout=100.0)) as net:
         shop = Shop(net)
         far = await shop.open("far")
         near = await shop.open("near")
@@ -140,7 +141,9 @@ async def test_replicas_that_stop_with_part_of_the_backlog_keep_the_order(count)
         while not any(each.group.replica.backlog.entries for each in workers):
             await asyncio.sleep(0.01)
         await asyncio.sleep(0.1)
+        began_at = time.monotonic()
         await shop.stop()
+        assert time.monotonic() - began_at < 10
         await shop.add(1)
         await assert_ordered(shop)
 
