@@ -148,6 +148,30 @@ async def test_replicas_with_part_of_the_backlog_stop_promptly_and_keep_the_orde
         await assert_ordered(shop)
 
 
+@pytest.mark.parametrize(("count", "keepers"), [(1, None), (3, None), (3, "/node/archive")])
+@virtual
+async def test_last_replicas_give_up_the_order_only_to_save_their_own_jobs(count, keepers):
+    async with cluster(1, config=CONFIG) as net:
+        shop = Shop(net, keepers=keepers)
+        far = await shop.open("far")
+        await shop.add(1)
+        await shop.stop()
+        await shop.publish(4 * KEYS, interval_s=INTERVAL_S, padding=30_000)
+        await asyncio.sleep(1)
+        net.delay(0.2, far)
+        if keepers:
+            await shop.open("archive")
+        workers = [await start_replica(shop, f"billing#new{each}") for each in range(count)]
+        while not any(each.group.replica.backlog.entries for each in workers):
+            await asyncio.sleep(0.01)
+        await shop.publish(5, node=workers[0].node)
+        await shop.stop()
+        await shop.add(1)
+        await asyncio.sleep(15)
+        assert (shop.missing, shop.repeats, +shop.losses) == ([], 0, {})
+        assert shop.is_ordered or not keepers
+
+
 @pytest.mark.parametrize("count", [1, 3])
 @virtual
 async def test_replacements_merge_the_backlogs_of_a_fast_and_a_slow_keeper(count):
