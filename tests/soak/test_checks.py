@@ -893,6 +893,8 @@ def test_last_replica_dead_letters_a_retry_only_without_a_keeper(is_kept):
     if not is_kept:
         story.end("api-1", 5.0, is_graceful=True)
     assert story.violated == ["only failures are dead-lettered"] * is_kept
+    story.call("worker#2", sent, 21.0)
+    assert story.violated == ["only failures are dead-lettered"] * is_kept
 
 
 @pytest.mark.parametrize(("has_crashed", "violated"), [(False, ["no loss"]), (True, [])])

@@ -391,7 +391,8 @@ def stopped_without_reachable_replica(history, process, sent):
     """A plain group's replica that stops while cut off from all others must act as the last one."""
     if process.role != "worker" or "durable" in history.plan:
         return
-    at = max(process.stopping_at, history.calls_of(GROUP, sent)[-1].ended_at)
+    calls = [each for each in history.calls_of(GROUP, sent) if each.process is process]
+    at = max(process.stopping_at, calls[-1].ended_at)
     replicas = history.processes_of(GROUP)
     staying = [each for each in replicas if each.ready_at < at < each.served_until]
     if at < inf and all(events.is_separated(history, process, each, at) for each in staying):

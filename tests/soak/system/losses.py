@@ -54,8 +54,11 @@ def check_dead_letters(history):
         if sent.failures == ALWAYS:
             continue
         use = first_use("given up", history, sent) if consumer == GROUP else None
-        for call in history.calls_of(consumer, sent)[-1:]:
-            use = use or first_use("dead letter", history, call.process, sent)
+        # A keeper that never heard of the dead letter offers the job to a later replica.
+        last_calls = {call.process: call for call in history.calls_of(consumer, sent)}
+        for process, call in last_calls.items():
+            if call.outcome != "ok":
+                use = use or first_use("dead letter", history, process, sent)
         text = f"{consumer} gave up {sent} with {error}"
         yield Finding("only failures are dead-lettered", text, use)
 
