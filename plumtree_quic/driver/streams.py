@@ -8,6 +8,7 @@ import attrs
 
 from plumtree_quic import wire
 from plumtree_quic.driver.partial_bundles import BundleKey
+from plumtree_quic.driver.past_epochs import PastEpochs
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.signed import Bundle, Range
@@ -63,9 +64,14 @@ class Streams:
             return seq - 1
         return self._driver.core.broadcasts.streams.seen_through(origin, epoch, seq)
 
+    @property
+    def past_epochs(self) -> PastEpochs:
+        """The record of expired epochs. Restore it before the driver starts."""
+        return self._driver.persistence.past_epochs
+
     def expired_through(self, origin: MemberKey, epoch: int) -> int:
         """Return the last message that was seen before an epoch expired, or 0."""
-        return self._driver.persistence.past_epochs.seen_through(origin, epoch)
+        return self.past_epochs.seen_through(origin, epoch)
 
     def age_of(self, stream: StreamKey, seq: int) -> float:
         """Return how many seconds ago a message arrived, or 0 if it is no longer cached."""
@@ -91,8 +97,7 @@ class Streams:
 
     def predates_node(self, origin: MemberKey, epoch: int) -> bool:
         """Return whether an epoch began before this node joined, and has shown no sign of life."""
-        past_epochs = self._driver.persistence.past_epochs
-        return epoch not in self.epochs_of(origin) and past_epochs.predates_join(origin, epoch)
+        return epoch not in self.epochs_of(origin) and self.past_epochs.predates_join(origin, epoch)
 
     def is_missing(self, stream: StreamKey, seq: int, now: float) -> bool:
         """Return whether this message has not been seen, or an earlier one is still expected."""

@@ -59,7 +59,7 @@ def skip_time(seconds):
 def outbox_of(store):
     contents = store._outbox.contents()
     kinds = sorted(name.split()[0] for name in contents.values)
-    return len(contents.rows), [kind for kind in kinds if kind != "notice"]
+    return len(contents.rows), [kind for kind in kinds if kind not in ("epoch", "notice")]
 
 
 def lost(shop):
