@@ -4,7 +4,7 @@ from plumtree_quic.messages.membership import MemberEntries, MemberEntry, Record
 from plumtree_quic.proto.effects import MemberJoined, Send
 from plumtree_quic.proto.membership import record_fetch
 from tests.rigs.membership import hello, node_id, record, state_update
-from tests.rigs.swim import ALIVE, Rig, key, member_entries, of, sent, updates_to
+from tests.rigs.swim import ALIVE, SUSPECT, Rig, key, member_entries, of, sent, updates_to
 
 
 def joiner(*names, near):
@@ -167,6 +167,12 @@ def test_update_about_an_unknown_member_waits_for_its_record():
     joined = rig.receive("a", Records((record("x"),)))
     assert of(joined, MemberJoined) == [MemberJoined(record("x"))]
     assert updates_to(rig.flush(), "b") == [(key("x"), ALIVE, 0)]
+
+
+def test_late_vote_does_not_revive_an_unknown_member():
+    rig = Rig("a")
+    rig.updates("a", state_update("x", SUSPECT, signer="a"))
+    assert sent(rig.flush(), RecordsRequest) == []
 
 
 def test_request_goes_to_a_second_neighbor_after_two_seconds():
