@@ -185,9 +185,10 @@ class KeyClient:
         """Return when the oldest bundle that waits for a key arrived, or inf if none waits."""
         return self.waiting.deadline - self._timeout_s
 
-    def wait_starts(self) -> list[tuple[NodeId, float]]:
-        """Like `oldest_wait_started_at`, for each origin whose bundles wait."""
-        return [(origin, at - self._timeout_s) for origin, at in self.waiting.origins().items()]
+    def keyless(self) -> list[tuple[MemberKey, int, int]]:
+        """Return the origin, epoch and first sequence number of each message that waits."""
+        bundles = self.waiting.bundles()
+        return [(each.origin, each.epoch, each.first - each.chunk_index) for each in bundles]
 
     def expects_key(self) -> bool:
         """Whether a bundle waits for a key that is likely to arrive in a moment."""

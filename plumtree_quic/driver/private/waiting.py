@@ -51,6 +51,10 @@ class WaitingBundles:
         """When `expire` must next be called."""
         return next((waiting.deadline for waiting in self._bundles.values()), inf)
 
+    def bundles(self) -> list[Bundle]:
+        """Return the bundles."""
+        return [waiting.bundle for waiting in self._bundles.values()]
+
     def origins(self) -> dict[NodeId, float]:
         """Return the origins of the waiting bundles, each with its earliest deadline."""
         deadlines: dict[NodeId, float] = {}

@@ -48,13 +48,20 @@ def core_with(seqs):
 
 
 def test_checkpoint_omits_what_arrived_after_the_subscribers_closed():
-    assert make_checkpoint(core_with(range(1, 11)).streams, lambda _: 6.5) == checkpoint(
-        "me", (1, 6)
-    )
+    assert make_checkpoint(core_with(range(1, 11)).streams, 6.5, {}) == checkpoint("me", (1, 6))
+
+
+@pytest.mark.parametrize("seq", [1, 3])
+def test_checkpoint_ends_before_the_first_held_up_message_whenever_it_arrived(seq):
+    me = core_with([])
+    for each in (bundle(1), bundle(4), bundle(3), bundle(1, epoch=2), bundle(2)):
+        me.receive(OTHER, Gossip(1, each), 1.0)
+    made = make_checkpoint(me.streams, 9.0, {bundle(1).origin: (1, seq)})
+    assert made.entries == (entries((1, 2)) if seq == 3 else ())
 
 
 def test_checkpoint_stops_at_an_open_gap():
-    assert make_checkpoint(core_with([1, 2, 4]).streams, lambda _: 9.0) == checkpoint("me", (1, 2))
+    assert make_checkpoint(core_with([1, 2, 4]).streams, 9.0, {}) == checkpoint("me", (1, 2))
 
 
 @pytest.mark.parametrize("is_ordered", [False, True])
@@ -62,7 +69,7 @@ def test_checkpoint_of_a_fifo_reader_stops_at_the_first_recent_message(is_ordere
     me = core_with([1, 2, 4])
     me.receive(OTHER, Gossip(1, bundle(1, epoch=2)), 5.0)
     me.receive(OTHER, Gossip(1, bundle(3)), 9.0)
-    made = make_checkpoint(me.streams, lambda _: 8.0, is_ordered=is_ordered)
+    made = make_checkpoint(me.streams, 8.0, {}, is_ordered=is_ordered)
     listed = {entry.epoch: entry.held for entry in made.entries}
     assert listed == ({1: ((1, 2),)} if is_ordered else {1: ((1, 2), (4, 4)), 2: ((1, 1),)})
 
@@ -72,14 +79,14 @@ def test_checkpoint_omits_the_baseline_because_a_peer_may_still_correct_it():
     me.link_up(SOURCE, 0.0)
     me.receive(SOURCE, Digest(entries((1, 5)), round=1), 0.0)
     me.receive(SOURCE, Gossip(1, bundle(6)), 1.0)
-    assert make_checkpoint(me.streams, lambda _: 9.0) == checkpoint("me", (6, 6))
+    assert make_checkpoint(me.streams, 9.0, {}) == checkpoint("me", (6, 6))
 
 
 def test_checkpoint_of_many_streams_keeps_the_latest_and_fits_in_a_frame():
     me = core_with([])
     for number in range(300):
         me.receive(OTHER, Gossip(1, bundle(1, origin=f"o{number}")), number / 100)
-    made = make_checkpoint(me.streams, lambda _: 9.0)
+    made = make_checkpoint(me.streams, 9.0, {})
     assert len(made.entries) == MAX_CHECKPOINT_RANGES
     assert made.entries[0].origin == key("o299")
     assert wire.decode(Lane.SYNC, wire.encode(made)) == made
