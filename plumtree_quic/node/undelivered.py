@@ -12,6 +12,7 @@ import attrs
 
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.node.pubsub.delivery import Delivery
+from plumtree_quic.node.pubsub.fifo import HeldRange
 from plumtree_quic.node.pubsub.subscription import (
     AnySubscription,
     OrderedSubscription,
@@ -41,36 +42,40 @@ class Undelivered:
     _since: float = inf
     _suspended_count: int = 0
     # Peers will not resend what these hold back, even if their gaps are repaired after the leave.
-    _not_handed_over: list[OrderedSubscription] = attrs.field(factory=list)
+    _not_handed_over: set[tuple[OrderedSubscription, MemberKey]] = attrs.field(factory=set)
 
     def suspend(self, subscription: AnySubscription) -> int:
-        """Discard what a subscription holds back. Return the offset at which it should resume."""
+        """Discard what a subscription can get again. Return the offset at which to resume."""
         delivery = self._delivery
         offsets = [delivery.next_offset_of(subscription), *delivery.keyless_offsets(subscription)]
-        if isinstance(subscription, OrderedSubscription) and self._can_resume(subscription):
-            for held in delivery.held_by(subscription):
-                self._since = min(self._since, held.arrived_at)
-                offsets.append(held.offset)
-            discard_held(subscription)
+        held = self._resumable(subscription)
+        if held and isinstance(subscription, OrderedSubscription):
+            self._since = min(self._since, *(each.arrived_at for each in held))
+            offsets += [each.offset for each in held]
+            discard_held(subscription, dict.fromkeys(each.origin for each in held))
             self._suspended_count += 1
         return min(filter(None, offsets))
 
-    def _can_resume(self, subscription: OrderedSubscription) -> bool:
-        """Whether a subscription holds back messages, but only for others that are on their way."""
+    def _resumable(self, subscription: AnySubscription) -> list[HeldRange]:
+        """Return what a subscription holds back only for messages that are on their way."""
+        if not isinstance(subscription, OrderedSubscription) or _is_feed(subscription):
+            return []
         held = self._delivery.held_by(subscription)
-        if _is_feed(subscription) or not held or subscription in self._not_handed_over:
-            return False
-        now = time.monotonic()
         arrivals: dict[MemberKey, float] = {}
         for each in held:
             arrivals[each.origin] = min(each.arrived_at, arrivals.get(each.origin, inf))
-        if self._delivery.local_key in arrivals and not self._has_store:
-            return False  # a node does not deliver the messages of its earlier processes
-        return all(
-            now - arrived_at < HOLD_GRACE_S
-            or self._delivery.is_repairing(subscription, origin, arrived_at)
+        if not self._has_store:
+            # A node does not deliver the messages of its earlier processes.
+            arrivals.pop(self._delivery.local_key, None)
+        now = time.monotonic()
+        origins = {
+            origin
             for origin, arrived_at in arrivals.items()
-        )
+            if (subscription, origin) not in self._not_handed_over
+            if now - arrived_at < HOLD_GRACE_S
+            or self._delivery.is_repairing(subscription, origin, arrived_at)
+        }
+        return [each for each in held if each.origin in origins]
 
     def hand_over(self) -> float:
         """Choose the messages that peers must resend. Return when the oldest arrived, or inf."""
@@ -79,11 +84,11 @@ class Undelivered:
             return self._since
         held_since: list[float] = []
         for subscription in delivery.subscriptions.ordered():
-            held = delivery.held_by(subscription)
-            if self._can_resume(subscription):
-                held_since += [each.arrived_at for each in held]
-            elif held:
-                self._not_handed_over.append(subscription)
+            resumable = self._resumable(subscription)
+            held_since += [each.arrived_at for each in resumable]
+            origins = {each.origin for each in delivery.held_by(subscription)}
+            origins -= {each.origin for each in resumable}
+            self._not_handed_over.update((subscription, origin) for origin in origins)
         keyless_since = delivery.key_client.oldest_wait_started_at()
         return min(self._since, delivery.unread_since(), keyless_since, *held_since)
 
@@ -110,10 +115,7 @@ class Undelivered:
 
     def is_reader_waiting(self) -> bool:
         """Whether such a reader waits for a key or a message that is likely to arrive."""
-        return self._lacks_key() or any(
-            isinstance(each, OrderedSubscription) and self._can_resume(each)
-            for each in self._without_bookmark()
-        )
+        return self._lacks_key() or any(map(self._resumable, self._without_bookmark()))
 
     def _lacks_key(self) -> bool:
         delivery = self._delivery

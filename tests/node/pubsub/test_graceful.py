@@ -9,6 +9,7 @@ import pytest
 from plumtree_quic import Delegate, Gap, MemoryStore, NodeClosed, NodeId, PlumtreeConfig, wire
 from plumtree_quic.node.pubsub.bookmark import set_bookmark
 from plumtree_quic.proto.core import Core
+from plumtree_quic.rates import TokenBucket
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
@@ -325,6 +326,36 @@ async def test_large_message_that_never_completes_is_not_reported_as_late():
             assert isinstance(await anext(subscription), Gap)
         assert "chunks_dropped_time" in reader.alarms
         assert "order_late" not in reader.alarms
+
+
+@pytest.mark.parametrize(
+    ("has_store", "is_iterator"), [(False, False), (False, True), (True, False)]
+)
+@virtual
+async def test_stalled_publisher_causes_no_gap_for_another_at_a_restart(has_store, is_iterator):
+    async with cluster(3, config=CONFIG) as net:
+        stalled, working = net[2], net[1]
+        net.delay(0.05, working)
+        reader = await Reader(net, has_store=has_store, is_iterator=is_iterator).start(settle_s=3)
+        inside.publisher(stalled)._may_send_chunk = partial(next_of, iter(range(5)))
+        never_sent = await publish_large_then_small(stalled)
+        await asyncio.sleep(8)
+        # This one is still in transit when the reader has closed.
+        bucket = TokenBucket(1.0, 5.0)
+        inside.publisher(working)._may_send_chunk = bucket.take
+        sending = await publish_large_then_small(working)
+        await reader.leave()
+        await asyncio.sleep(0)
+        assert reader.received == [b"small"]  # that of the stalled publisher
+        assert "order_gaps" in reader.alarms
+        await reader.start()
+        bucket.rate = 100.0
+        await sending
+        await asyncio.sleep(2)
+        assert reader.received[-2:] == ["large", b"small"]
+        assert working.id not in [each.origin for each in reader.alarms if isinstance(each, Gap)]
+        net.crash(stalled)
+        await asyncio.gather(never_sent, return_exceptions=True)
 
 
 async def stop_while_a_key_is_missing(net, reader, *, is_cut_off=False):
