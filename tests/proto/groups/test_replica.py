@@ -1,6 +1,7 @@
 """The rules of the group protocol that a cluster rarely exercises."""
 
 import hashlib
+from types import SimpleNamespace
 
 import attrs
 import msgpack
@@ -382,3 +383,27 @@ def test_damaged_report_is_decoded_or_rejected(at, inserted, removed):
     except WireError:
         return
     assert read_report(pack_report(report)) == report
+
+
+@pytest.mark.parametrize("later_stream", [STREAM, (STREAM[0], 2)])
+def test_forwarded_message_does_not_overtake_an_earlier_one_that_arrives_next(later_stream):
+    replicas = pair(1, key=b"k")
+    replica = replicas[owner_of(b"k", (A, B))]
+    replica._is_fifo = True
+    replica.receive(parcel(5, 5, key=b"k", stream=later_stream), 1.0, is_forwarded=True)
+    exchange(replicas, 1.0)
+    assert replica.take(1.0)[0].seq == 1
+    replica.receive(parcel(3, 3, key=b"k"), 1.0)
+    replica.finish(next(iter(replica._schedule.running)), 1.0, is_handled=True)
+    exchange(replicas, 1.0)
+    assert work_off(replica, 1.0) == [3, 5]
+
+
+@pytest.mark.parametrize(("peer_epoch", "is_gap"), [(0, False), (2, True)])
+def test_replica_that_joined_alone_leaves_earlier_messages_to_an_older_one(peer_epoch, is_gap):
+    replica = pair(1)[A]
+    work_off(replica, 1.0)
+    replica._arrivals = SimpleNamespace(horizon=lambda: [(STREAM, 6)])
+    replica.on_report(C, Report(epoch=peer_epoch, receiver_epoch=1, counter=1, view=1), 1.0)
+    assert replica.is_gap(STREAM, 3, 4) == is_gap
+    assert replica.is_gap(STREAM, 7, 7)
