@@ -31,11 +31,15 @@ class _Outage:
 
 @attrs.define
 class _Lapse:
-    """Until `end`, a peer may lack messages received since `start`. Noticed at `noticed_at`."""
+    """Until `end`, a peer may lack messages received since `start`. Noticed at `noticed_at`.
+
+    By `end`, it has confirmed those that were received up to `confirmed_until`.
+    """
 
     start: float
     end: float
     noticed_at: float
+    confirmed_until: float = -inf
 
 
 @attrs.define(eq=False, repr=False)
@@ -73,6 +77,7 @@ class RestartRecovery:
         if peer in self._lapses:
             lapse = self._lapses[peer][-1]
             lapse.end = min(lapse.end, now)
+            lapse.confirmed_until = as_of
             if lapse.noticed_at > as_of:
                 self.on_behind(peer, as_of, now)
 
@@ -101,10 +106,14 @@ class RestartRecovery:
         unread_s: float = 0.0,
         *,
         has_unacked: bool = False,
+        has_crashed: bool = False,
     ) -> None:
         """Record that `peer` stopped at `synced_until`, and had ignored messages for `unread_s`."""
         unread_since = synced_until - unread_s
         since = self.behind_since(peer, unread_since)
+        if has_crashed:  # its subscribers were open, so they got whatever it has confirmed
+            lapses = (each for each in self._lapses.get(peer, ()) if unread_since < each.end)
+            since = min([unread_since, *(max(each.start, each.confirmed_until) for each in lapses)])
         was_behind = has_unacked or since < unread_since
         if (earlier := self._outages.get(peer)) is not None:
             was_behind = was_behind or earlier.was_behind

@@ -99,6 +99,15 @@ def test_peer_is_behind_after_a_partition_until_it_confirms(stopped_at, has_conf
     assert baseline_for(me, back) == baseline
 
 
+@pytest.mark.parametrize(("has_crashed", "synced_until"), [(True, 8.0), (False, 2.5)])
+def test_crashed_peer_has_delivered_what_it_confirmed_just_before(has_crashed, synced_until):
+    recovery, back = core().baseline.recovery, node("back")
+    recovery.on_behind(back, 2.5, 5.0)
+    recovery.on_caught_up(back, 8.0, 9.5)
+    recovery.on_stopped(back, 9.0, 11.0, has_crashed=has_crashed)
+    assert recovery.synced_until(back) == synced_until
+
+
 def test_peer_whose_link_closes_while_it_is_behind_may_return_as_another_process():
     me, back = core(), node("back")
     for each in (node("other"), back):
