@@ -319,6 +319,28 @@ async def test_job_is_listed_if_logging_its_failure_raises(event, monkeypatch):
 
 
 @virtual
+async def test_call_that_fails_at_shutdown_runs_again_although_its_publisher_was_down():
+    async def fail_later(worker, message):
+        await asyncio.sleep(3)
+        raise ConnectionError("the database is closed")
+
+    async with cluster(1) as net:
+        shop, store = Shop(net), MemoryStore()
+        web = await declare(shop, store=store)
+        shop.before_call = fail_later
+        await shop.add(1)
+        await shop.publish(1)
+        await stop(web)
+        await shop.stop()
+        fail_on(shop, ())
+        web = await shop.open(store=store)
+        await shop.add(1)
+        await asyncio.sleep(10)
+        assert (shop.missing, await web.failed("g")) == ([], [])
+        assert "messages_failed" not in lost(shop)
+
+
+@virtual
 async def test_unknown_group_or_id_changes_nothing():
     async with cluster(1) as net:
         shop = Shop(net)
