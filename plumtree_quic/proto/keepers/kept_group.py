@@ -58,6 +58,9 @@ SWEEP_INTERVAL_S = 5.0
 # Otherwise, any member could fill the keeper's memory by never finishing. A backlog of the default
 # size cannot exceed it.
 MAX_HELD_RANGES = 262_144
+# How long the results of an expired stream are kept, for another keeper that has missed them. The
+# default `storage.retention` does the same for recent messages.
+RESULT_MEMORY_S = 300.0
 DROPPED = "a replica has dropped it"
 
 
@@ -166,6 +169,8 @@ class KeptGroup:
     # had.
     _missing: SeqSets[Process] = attrs.field(factory=SeqSets)
     _unheld: set[tuple[Process, int]] = attrs.field(factory=set)
+    # For the streams that were pending within RESULT_MEMORY_S, the last such sweep.
+    _pending_at: dict[Process, float] = attrs.field(factory=dict)
     _is_stuck: bool = False
     _has_swept: bool = False
 
@@ -543,6 +548,8 @@ class KeptGroup:
         claims = self.others.claims() + self._handed_over
         self.uncovered_streams = []
         newest_own = max((each for each in ledger.done if each[0] == self._local_key), default=None)
+        recent = {key: at for key, at in self._pending_at.items() if now - at < RESULT_MEMORY_S}
+        self._pending_at = recent | dict.fromkeys(ledger.pending, now)
         for stream in dict.fromkeys([*ledger.pending, *ledger.done]):
             retained[stream] = available(stream)
             range_count = max(len(each.get(stream, ())) for each in (ledger.pending, *exact))
@@ -556,7 +563,8 @@ class KeptGroup:
             for first, _ in islice(self.ledger.pending.outside(stream, held), 1):
                 unheld.add((stream, first))
             # `accepted_by` can ask about this node's messages after they have expired.
-            ledger.trim(stream, retained[stream].lowest, is_needed=stream == newest_own)
+            is_needed = stream == newest_own or stream in self._pending_at
+            ledger.trim(stream, retained[stream].lowest, is_needed=is_needed)
         self._is_stuck = bool(unheld & self._unheld)
         self._missing = missing
         self._unheld = unheld

@@ -11,7 +11,7 @@ from plumtree_quic.proto.groups.answers import Answers
 from plumtree_quic.proto.groups.replica import Replica
 from plumtree_quic.proto.groups.sets import SeqSets
 from plumtree_quic.proto.keepers.directory import Directory
-from plumtree_quic.proto.keepers.kept_group import POLL_INTERVAL_S
+from plumtree_quic.proto.keepers.kept_group import POLL_INTERVAL_S, RESULT_MEMORY_S
 from tests.proto.groups.test_answers import API
 from tests.proto.groups.test_replica import A, Members, parcel
 from tests.proto.keepers.test_directory import STREAM, greet, index_of, process_of
@@ -140,3 +140,14 @@ def test_outside_matches_a_set_difference():
         expected = [n for n in numbers[0] - numbers[1] - numbers[2] if first <= n <= last]
         found = list(sets[0].outside(STREAM, sets[1:], last, first))
         assert found == Intervals.of((n, n) for n in expected).ranges()
+
+
+def test_results_of_an_expired_stream_are_kept_for_a_keeper_that_missed_them():
+    pair = Pair(2)
+    pair.group._local_key = b"a named keeper"
+    pair.group.sweep(lambda _: Intervals.of([(1, 3)]), 10.0)
+    pair.finish(pair.replica.backlog.entries)
+    pair.poll()
+    for now, is_known in ((20.0, True), (10.0 + RESULT_MEMORY_S, False)):
+        pair.group.sweep(lambda _: Intervals(), now)
+        assert bool(pair.group.ledger.handled_rows()) is is_known
