@@ -652,6 +652,18 @@ def test_unreadable_job_is_overtaken_only_while_no_reader_runs(reader_ready_at, 
     assert ("key order" not in story.violated) is is_excused
 
 
+@pytest.mark.parametrize("has_spread", [False, True])
+def test_job_of_a_crashed_publisher_is_overtaken_only_if_no_other_node_had_it(has_spread):
+    story = Story("groups keys stores", "worker#1")
+    story["worker#1"].ready_at = 2.0
+    stored = story.publish(1.0)
+    story.end("api-1", 1.01, is_graceful=False, back_at=6.0)
+    story["api-2"].arrivals[stored.number] = 1.0 if has_spread else 6.0
+    story.call("worker#1", story.publish(3.0, "api-2"), 3.0)
+    story.call("worker#1", stored, 6.0)
+    assert ("key order" in story.violated) is has_spread
+
+
 @pytest.mark.parametrize(("ready_at", "violated"), [(15.0, []), (16.0, ["waits are bounded"])])
 def test_node_is_ready_within_15_s(group, ready_at, violated):
     group["worker#2"].ready_at = ready_at

@@ -634,6 +634,10 @@ def not_arrived_yet(history, done, overtaker):
         ]
         if max(arrivals, default=-inf) >= later.began_at:
             yield Event("transit", [each.publisher.name], each.began_at, max(arrivals))
+    others = [each for each in history.processes if each.name != sent.publisher.name]
+    if all(each.arrivals.get(sent.number, inf) >= later.began_at for each in others):
+        crashes = events.crashes_of([sent.publisher])  # only its store had the job
+        yield from (each for each in crashes if each.began_at < later.began_at)
     # Each publisher's messages catch up separately.
     due_at, outages = events.due_at(history, sent, replicas)
     yield from (outage for outage in outages if outage.is_fault and later.began_at < due_at)
