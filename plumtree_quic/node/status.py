@@ -130,6 +130,7 @@ class NodeStatus:
             case MemberJoined(record):
                 self._newcomers.add(record.node_id, now)
                 self._catch_up.on_connected(now)
+                self._partitions.on_alive(record.node_id)
                 started_at = _start_time(record.epoch, now)
                 if predecessor := self._replacements.on_joined(record.node_id, started_at):
                     self._partitions.on_alive(predecessor)

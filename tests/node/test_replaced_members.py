@@ -5,8 +5,10 @@ import asyncio
 import pytest
 
 from plumtree_quic.admin import dashboard, reports
+from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.observe.replacements import DETECTION_S
 from plumtree_quic.testing import cluster
+from tests.rigs import inside
 from tests.rigs.private import virtual
 
 DETECTED_S = 100.0
@@ -194,3 +196,16 @@ async def test_replacement_still_counts_itself_after_its_own_restart():
         (new,) = await start(net, "api#2")
         await asyncio.sleep(DETECTED_S)
         assert [node.stats()["members_replaced"] for node in (net[0], new)] == [1, 1]
+
+
+@virtual
+async def test_member_that_returns_by_way_of_a_suspicion_is_no_longer_lost():
+    async with cluster(3) as net:
+        fault = net.partition(net[0])
+        await asyncio.sleep(40)
+        assert net[0].stats()["members_missing"] == 2
+        # A peer's record of a newer process can make a dead member a suspect, without an event.
+        inside.status(net[0])._replacements.prune(lambda _: MemberState.SUSPECT, 0.0)
+        fault.heal()
+        await asyncio.sleep(90)
+        assert (net[0].peer_count(), net[0].stats()["members_missing"]) == (2, 0)
