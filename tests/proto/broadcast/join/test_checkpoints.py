@@ -60,6 +60,12 @@ def test_checkpoint_ends_before_the_first_held_up_message_whenever_it_arrived(se
     assert made.entries == (entries((1, 2)) if seq == 3 else ())
 
 
+def test_stream_is_dated_by_its_first_arrival_although_earlier_messages_follow():
+    me = core_with([3])
+    me.receive(OTHER, Gossip(1, bundle(1)), 4.0)
+    assert me.streams.by_key[bundle(1).origin, 1].first_cached_at(9.0) == 3.0
+
+
 def test_checkpoint_stops_at_an_open_gap():
     assert make_checkpoint(core_with([1, 2, 4]).streams, 9.0, {}) == checkpoint("me", (1, 2))
 
