@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from plumtree_quic import Gap, MemoryStore, PlumtreeConfig
+from plumtree_quic import Gap, LocalProtocolError, MemoryStore, PlumtreeConfig
 from plumtree_quic.testing import cluster, run_in_virtual_time
 
 CONFIG = PlumtreeConfig.lan(message_cache_ttl=10)
@@ -158,6 +158,36 @@ def test_gap_is_reported_even_if_its_publisher_is_forgotten_during_the_wait():
         assert (await anext(events)).seq == 4
 
     run(scenario, None)
+
+
+@pytest.mark.parametrize("retention_s", [RETENTION_S, 5 * FORGOTTEN_S])
+def test_gap_that_was_open_at_a_crash_is_reported_after_a_long_outage(retention_s):
+    options = {"order": "fifo", "ack": "manual", "name": "reader"}
+
+    async def scenario(outage):
+        await outage.start("reader", "api")
+        events = outage.nodes["reader"].subscribe("events", gap_timeout=FORGOTTEN_S, **options)
+        await outage.publish(1)
+        await (await anext(events)).ack()
+        with outage.net.partition("reader"):
+            await outage.publish(2)
+            await asyncio.sleep(6 * RETENTION_S)
+        await asyncio.sleep(60)
+        await outage.publish(1)
+        assert events.held == 1
+        outage.net.crash("reader")
+        await outage.stop("api", down_s=FORGOTTEN_S)
+        await outage.start("api", "reader")
+        events = outage.nodes["reader"].subscribe("events", **options)
+        if retention_s < FORGOTTEN_S:
+            with pytest.raises(LocalProtocolError, match="evicted"):
+                await anext(events)
+        else:
+            gap = await anext(events)
+            assert (gap.first, gap.last) == (2, 3)
+            assert (await anext(events)).seq == 4
+
+    run(scenario, MemoryStore(retention_s=retention_s))
 
 
 def test_health_blames_the_subscriber_only_for_messages_that_it_has_been_given():
