@@ -6,6 +6,7 @@ that has never heard of it. One record per origin therefore outlives the core's 
 among the store's outbox values, which older releases ignore.
 """
 
+import logging
 import struct
 from collections.abc import Mapping
 
@@ -13,6 +14,8 @@ import attrs
 
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.store.outbox import OutboxStore
+
+logger = logging.getLogger("plumtree_quic")
 
 # Enough for every member of a large cluster, and for several times as many departed ones.
 MAX_ORIGINS = 4_096
@@ -34,11 +37,12 @@ class PastEpochs:
     _saved_joined_epoch: int = 0
     # (epoch, last sequence number or 0) by origin, in the order of their last update.
     _records: dict[MemberKey, tuple[int, int]] = attrs.field(factory=dict)
+    # Corrupt values, which are deleted once the store has recorded that the join is unknown.
+    _corrupt_names: set[str] = attrs.field(factory=set)
 
     def restore(self, values: Mapping[str, bytes], epoch: int, *, joined: bool) -> dict[str, bytes]:
         """Load this class's outbox values, and return the others. `epoch` is this node's own."""
         self._joined_epoch = 0 if joined else epoch
-        is_corrupt = False
         for name, data in values.items():
             if name == _JOINED and len(data) == _JOINED_FORMAT.size:
                 (self._joined_epoch,) = _JOINED_FORMAT.unpack(data)
@@ -47,9 +51,14 @@ class PastEpochs:
                 origin, past_epoch, last = _RECORD_FORMAT.unpack(data)
                 self._records[MemberKey(origin)] = past_epoch, last
             elif name.startswith(_PREFIX):
-                is_corrupt = True
-        if is_corrupt:
+                self._corrupt_names.add(name)
+        if self._corrupt_names:
             self._joined_epoch = 0
+            logger.error(
+                "the outbox's record of departed publishers is corrupt, so a FIFO subscription may "
+                "report a gap for old messages; check the disk",
+                extra={"event": "store.corrupt"},
+            )
         self._records = dict(sorted(self._records.items(), key=lambda item: item[1]))
         return {name: data for name, data in values.items() if not name.startswith(_PREFIX)}
 
@@ -66,6 +75,8 @@ class PastEpochs:
     def on_member(self, origin: MemberKey, epoch: int, local_epoch: int) -> None:
         """Record a live member. `local_epoch` decreases if this node corrects its clock."""
         self._limit_joined_epoch(local_epoch)
+        while self._corrupt_names:
+            self._forget(self._corrupt_names.pop())
         if epoch < self._joined_epoch:
             self.record(origin, epoch, 0)
 
@@ -80,8 +91,7 @@ class PastEpochs:
             oldest = next(iter(self._records))
             # Without its record, the epoch would seem to predate the join, which could hide a gap.
             self._limit_joined_epoch(self._records.pop(oldest)[0])
-            if isinstance(self._store, OutboxStore):
-                self._store.forget_outbox_value(_PREFIX + oldest.hex())
+            self._forget(_PREFIX + oldest.hex())
 
     def _limit_joined_epoch(self, epoch: int) -> None:
         self._joined_epoch = min(self._joined_epoch, epoch)
@@ -90,5 +100,10 @@ class PastEpochs:
             self._save(_JOINED, _JOINED_FORMAT.pack(self._joined_epoch))
 
     def _save(self, name: str, data: bytes) -> None:
+        self._corrupt_names.discard(name)
         if isinstance(self._store, OutboxStore):
             self._store.put_outbox_value(name, data)
+
+    def _forget(self, name: str) -> None:
+        if isinstance(self._store, OutboxStore):
+            self._store.forget_outbox_value(name)

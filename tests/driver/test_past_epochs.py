@@ -59,9 +59,21 @@ def test_evicted_record_cannot_hide_a_gap(store, monkeypatch):
 
 
 @pytest.mark.parametrize("index", range(2))
-def test_corrupt_value_cannot_hide_a_gap(store, index):
+def test_corrupt_value_is_logged_once_and_cannot_hide_a_gap(store, index, caplog):
     store.put_outbox_value(sorted(store.recover_outbox().values)[index], b"")
-    assert not start(store, 200).predates_join(A, 50)
+    for epoch in (200, 300):
+        epochs = start(store, epoch)
+        assert not epochs.predates_join(A, 50)
+        epochs.on_member(B, 150, epoch)
+    assert [record.event for record in caplog.records] == ["store.corrupt"]
+
+
+def test_record_that_replaces_a_corrupt_one_is_kept(store):
+    store.put_outbox_value(min(store.recover_outbox().values), b"")
+    epochs = start(store, 200)
+    epochs.record(A, 50, 7)
+    epochs.on_member(B, 150, 200)
+    assert start(store, 300).seen_through(A, 50) == 7
 
 
 def test_other_values_are_passed_on(store):

@@ -89,7 +89,7 @@ def test_row_that_replaces_a_corrupt_one_is_not_deleted_in_its_place(tmp_path):
 
 
 @pytest.mark.parametrize("change", ["data = x'00'", "data = 7", "crc = 'text'"])
-def test_corrupt_value_is_empty_until_it_is_replaced(tmp_path, change):
+def test_corrupt_value_is_logged_and_empty_until_it_is_replaced(tmp_path, change, caplog):
     store = sqlite_store(tmp_path)
     with opened(store):
         store.put_outbox_value("a", b"1")
@@ -98,10 +98,13 @@ def test_corrupt_value_is_empty_until_it_is_replaced(tmp_path, change):
     assert recovered(store).values == recovered(store).values == {"a": b"", "b": b"2"}
     with opened(store):
         store.put_outbox_value("a", b"3")
+    assert caplog.text.count("damaged values in the outbox (1, such as 'a')") == 3
+    caplog.clear()
     assert recovered(store).values == {"a": b"3", "b": b"2"}
+    assert not caplog.records
 
 
-def test_value_with_a_corrupt_name_can_be_forgotten(tmp_path):
+def test_value_with_a_corrupt_name_is_logged_and_can_be_forgotten(tmp_path, caplog):
     store = sqlite_store(tmp_path)
     with opened(store):
         store.put_outbox_value("a", b"1")
@@ -110,6 +113,7 @@ def test_value_with_a_corrupt_name_can_be_forgotten(tmp_path):
         ((name, data),) = store.recover_outbox().values.items()
         store.forget_outbox_value(name)
     assert (data, recovered(store).values) == (b"", {})
+    assert [record.event for record in caplog.records] == ["store.corrupt"]
 
 
 def test_deletions_that_overtake_spare_the_rows_that_are_put_again(tmp_path):
