@@ -26,6 +26,8 @@ DETECTION_S = 10.0
 SIBLING_S = 1.0
 # The last activity on a link dates a crash if a suspicion follows within this time. Not tuned.
 HEARD_TTL_S = 15.0
+# A peer's record of a newer process can make a dead member a suspect. It has not returned yet.
+_ABSENT_STATES = (MemberState.DEAD, MemberState.SUSPECT)
 
 
 @attrs.define
@@ -113,9 +115,9 @@ class Replacements:
 
     def prune(self, state_of: Callable[[NodeId], MemberState | None], now: float) -> None:
         """Drop expired vacancies, and dead members that turn out to have left or are forgotten."""
-        self.replaced = {each for each in self.replaced if state_of(each) is MemberState.DEAD}
+        self.replaced = {each for each in self.replaced if state_of(each) in _ABSENT_STATES}
         for node_id, member in list(self._vacancies.items()):
-            is_forgotten = member.left_at == inf and state_of(node_id) is not MemberState.DEAD
+            is_forgotten = member.left_at == inf and state_of(node_id) not in _ABSENT_STATES
             if is_forgotten or now - member.left_at >= SUCCESSION_S:
                 del self._vacancies[node_id]
 

@@ -5,8 +5,9 @@ import asyncio
 import pytest
 
 from plumtree_quic.admin import dashboard, reports
+from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.signed import MemberState
-from plumtree_quic.observe.replacements import DETECTION_S
+from plumtree_quic.observe.replacements import DETECTION_S, Replacements
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.private import virtual
@@ -199,13 +200,26 @@ async def test_replacement_still_counts_itself_after_its_own_restart():
 
 
 @virtual
-async def test_member_that_returns_by_way_of_a_suspicion_is_no_longer_lost():
+async def test_member_that_returns_without_a_vacancy_is_no_longer_lost():
     async with cluster(3) as net:
         fault = net.partition(net[0])
         await asyncio.sleep(40)
         assert net[0].stats()["members_missing"] == 2
-        # A peer's record of a newer process can make a dead member a suspect, without an event.
-        inside.status(net[0])._replacements.prune(lambda _: MemberState.SUSPECT, 0.0)
+        inside.status(net[0])._replacements.prune(lambda _: MemberState.LEFT, 0.0)
         fault.heal()
         await asyncio.sleep(90)
         assert (net[0].peer_count(), net[0].stats()["members_missing"]) == (2, 0)
+
+
+def test_member_that_returns_by_way_of_a_suspicion_accounts_only_for_itself():
+    returning, dead, replaced, successor = (
+        NodeId(f"spiffe://example.org/node/api#{number}") for number in range(4)
+    )
+    replacements = Replacements()
+    for each in (returning, dead, replaced):
+        replacements.on_failed(each, 10.0)
+    replacements.on_joined(successor, 20.0)
+    # A peer's record of a newer process can make a dead member a suspect, without an event.
+    replacements.prune(lambda each: MemberState.DEAD if each == dead else MemberState.SUSPECT, 30.0)
+    assert replacements.on_joined(returning, 25.0) == returning
+    assert replacements.replaced == {replaced}
