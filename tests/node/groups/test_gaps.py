@@ -11,6 +11,7 @@ from plumtree_quic.testing import cluster
 from tests.node.groups.test_durable_joins import drop_later_chunks, private  # noqa: F401
 from tests.rigs.durable import KEYS, Shop
 from tests.rigs.private import drop_keys, virtual
+from tests.rigs.workers import Worker
 
 LARGE = PlumtreeConfig.lan(max_message_size=4 << 20)
 TOPICS = ["orders", "pay.*"]
@@ -243,3 +244,25 @@ async def test_ready_replica_stays_ready_while_a_key_is_late(private):  # noqa: 
         await shop.publish(KEYS, topic="pay.new")
         await asyncio.sleep(12)
         await keyless.node.ready(1)
+
+
+@virtual
+async def test_gap_is_reported_although_an_older_node_joins_the_group_meanwhile():
+    async with cluster(0, config=PlumtreeConfig.lan(message_cache_ttl=20)) as net:
+        shop = Shop(net, durable=False)
+        older = await shop.open("billing#older", store=None)
+        await asyncio.sleep(2)
+        web = await shop.open(store=None)
+        await shop.add(1)
+        await shop.publish(2, interval_s=1)
+        with net.partition(web):
+            await shop.publish(2, interval_s=1)
+            await asyncio.sleep(45)
+        while web.peer_count() < 2:
+            await asyncio.sleep(0.1)
+        await asyncio.sleep(3)
+        await shop.publish(2, interval_s=0.5)
+        assert (shop.calls, shop.losses["order_gaps"]) == ([0, 1], 0)
+        Worker(older, work=shop._work, **shop.options)
+        await asyncio.sleep(90)
+        assert (shop.missing, shop.losses["order_gaps"]) == ([2, 3], 1)
