@@ -66,6 +66,15 @@ def test_stream_is_dated_by_its_first_arrival_although_earlier_messages_follow()
     assert me.streams.by_key[bundle(1).origin, 1].first_cached_at(9.0) == 3.0
 
 
+def test_wait_for_earlier_epochs_does_not_scan_the_cache_for_each_message(monkeypatch):
+    me = core_with([1, 2, 3])
+    stream = me.streams.by_key[bundle(1).origin, 1]
+    assert stream.first_cached_at(9.0) == 1.0
+    me.receive(OTHER, Gossip(1, bundle(4)), 4.0)
+    monkeypatch.setattr(type(stream.cached), "between", lambda *_: pytest.fail("scanned again"))
+    assert stream.first_cached_at(9.0) == 1.0
+
+
 def test_checkpoint_stops_at_an_open_gap():
     assert make_checkpoint(core_with([1, 2, 4]).streams, 9.0, {}) == checkpoint("me", (1, 2))
 
