@@ -132,6 +132,11 @@ class Streams:
         driver.perform(driver.core.broadcasts.baseline.request_history(now), now)
         driver.schedule_turn()
 
+    @property
+    def crash_margin_s(self) -> float:
+        """How many seconds of acknowledged messages peers resend after this node crashes."""
+        return self._driver.core.repair_s
+
     def stop_receiving(self) -> None:
         """Ignore all further bundles, so that the node's next process fetches them as new."""
         self._driver.core.accepts_bundles = False

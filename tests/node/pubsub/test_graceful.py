@@ -382,6 +382,71 @@ async def test_store_in_memory_is_not_relied_on_across_a_restart(is_cut_off):
             assert (reader.received, reader.alarms) == ([b"4.20", b"public"], [])
 
 
+class SlowReader(Reader):
+    """Takes 3 s for the message `slow`."""
+
+    async def handle(self, item):
+        if item.payload == b"slow":
+            await asyncio.sleep(3)
+        await super().handle(item)
+
+
+@stores
+@pytest.mark.parametrize("calls_leave", [False, True])
+@pytest.mark.parametrize("topic", ["news", "pay.eu"])
+@virtual
+async def test_next_process_gets_what_arrives_while_a_subscriber_finishes(
+    has_store, calls_leave, topic
+):
+    async with cluster(1, config=CONFIG, policy=POLICY) as net:
+        publisher = net[0]
+        reader = await SlowReader(net, has_store=has_store).start(settle_s=3)
+        await publisher.broadcast(b"slow", topic)
+        await asyncio.sleep(1)
+        stopping = asyncio.create_task(reader.leave() if calls_leave else reader.node.shutdown())
+        for payload in (b"a", LARGE, b"b"):
+            await asyncio.sleep(0.2)
+            await publisher.broadcast(payload, topic)
+        await stopping
+        assert reader.received == [b"slow"]
+        reader.store = MemoryStore() if has_store else None
+        await reader.start(settle_s=SETTLE_S)
+        assert (reader.received, reader.alarms) == ([b"slow", b"a", "large", b"b"], [])
+
+
+class Watcher(Delegate):
+    def __init__(self):
+        self.departures = []
+
+    def on_member_left(self, node_id):
+        self.departures.append("left")
+
+    def on_member_failed(self, node_id):
+        self.departures.append("failed")
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "state"),
+    [(b"slow", b"late", "left"), (b"slow", None, "failed"), (b"quick", b"late", "failed")],
+)
+@virtual
+async def test_shutdown_announces_a_leave_only_if_messages_need_it(first, second, state):
+    async with cluster(1, config=CONFIG) as net:
+        reader = await SlowReader(net).start(settle_s=3)
+        watcher = Watcher()
+        await net.node("watcher", delegate=watcher).start()
+        await net.converged()
+        await net[0].broadcast(first, "news")
+        await asyncio.sleep(1)
+        stopping = asyncio.create_task(reader.node.shutdown())
+        if second is not None:
+            await asyncio.sleep(0.05)
+            await net[0].broadcast(second, "news")
+        await stopping
+        await asyncio.sleep(30)
+        assert watcher.departures == [state]
+
+
 @virtual
 async def test_subscriber_that_chooses_its_own_start_reports_what_it_cannot_finish():
     async with cluster(1, config=CONFIG, policy=POLICY) as net:
