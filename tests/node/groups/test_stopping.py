@@ -65,8 +65,9 @@ async def test_call_that_finishes_in_time_runs_once(call_s):
         assert (owner.handled, other.handled) == (sent[:1], sent[1:])
 
 
+@pytest.mark.parametrize("leaves", [True, False])
 @virtual
-async def test_call_that_outlasts_the_timeout_is_cancelled_before_it_runs_elsewhere():
+async def test_call_that_outlasts_the_timeout_is_cancelled_before_it_runs_elsewhere(leaves):
     running, overlaps = set(), []
 
     async def work(worker, message):
@@ -80,7 +81,10 @@ async def test_call_that_outlasts_the_timeout_is_cancelled_before_it_runs_elsewh
     async with cluster(1) as net:
         owner, other, sent = await running_pair(net, work=work)
         started_at = time.monotonic()
-        await owner.stop()
+        stopping = asyncio.create_task(owner.stop() if leaves else owner.node.shutdown())
+        await asyncio.sleep(1.0)
+        await net[0].broadcast(b"late", "news")  # makes `shutdown` announce a leave too
+        await stopping
         assert time.monotonic() - started_at <= 10.0
         await net.converged(60)
         assert (other.handled, overlaps, owner.losses) == (sent, [], {})
