@@ -414,6 +414,27 @@ async def test_next_process_gets_what_arrives_while_a_subscriber_finishes(
         assert (reader.received, reader.alarms) == ([b"slow", b"a", "large", b"b"], [])
 
 
+@pytest.mark.parametrize("calls_leave", [False, True])
+@pytest.mark.parametrize(("has_late_message", "is_cut_off"), [(1, 1), (1, 0), (0, 1)])
+@virtual
+async def test_node_warns_if_it_cannot_leave_messages_to_its_next_process(
+    calls_leave, has_late_message, is_cut_off, caplog
+):
+    async with cluster(1, config=CONFIG) as net:
+        reader = await SlowReader(net).start(settle_s=3)
+        await net[0].broadcast(b"slow", "news")
+        await asyncio.sleep(1)
+        stopping = asyncio.create_task(reader.leave() if calls_leave else reader.node.shutdown())
+        await asyncio.sleep(0.5)
+        if has_late_message:
+            await net[0].broadcast(b"late", "news")
+        await asyncio.sleep(1)
+        if is_cut_off:
+            net.partition(reader.node)
+        await stopping
+        assert ("next process may skip" in caplog.text) == bool(has_late_message and is_cut_off)
+
+
 class Watcher(Delegate):
     def __init__(self):
         self.departures = []
