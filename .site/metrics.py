@@ -121,6 +121,8 @@ does not allow some of this node's peers to relay. Otherwise, look for \
 `signature.refused` in the log. In `Node.stats()`, `keys_bad_signature`, `keys_unsigned`, \
 `keys_untrusted`, `keys_revoked`, `keys_out_of_dates`, `keys_too_old` and `keys_too_new` break it \
 down, and `keys_unknown_key` counts messages that wait for a certificate.
+- A message that a peer supplies but `gate_refused` counts is not also counted in `grafts_failed`, \
+unless it is forged.
 - The security log names the origin behind `messages_revoked`, `bundles_not_allowed` and \
 `bundles_malformed`.
 - `tree_stale` is rare, because a node remembers the last 8 runs of each origin, or more with a \

@@ -1,4 +1,4 @@
-"""A revoked member is not missing, so its absence does not suggest a partition."""
+"""A revoked member is not missing, so it suggests neither a partition nor a lossy link."""
 
 import asyncio
 import re
@@ -52,6 +52,21 @@ async def test_only_deliberate_rejection_explains_the_loss_of_half_the_cluster(
             assert bool(node.health().reasons) == bool(missing_count)
         is_logged = bool(re.search(r"has lost 2 of 4 .*/node/c", caplog.text))
         assert is_logged == (has_crashed or bool(missing_count))
+
+
+@virtual
+async def test_rejected_repair_is_not_a_failed_repair_request(tmp_path):
+    site = Site(tmp_path, *"abc")
+    async with running(*map(site.node, "abc")) as (a, _, c):
+        await asyncio.sleep(5.0)
+        # Simulated certificates ignore the CRL. Only a knows of this revocation.
+        inside.driver(a).keys.verifier.revoked.add(inside.driver(c).trust.own_key_id)
+        await c.broadcast(b"only b accepts this")
+        await asyncio.sleep(DETECTED_S)
+        stats = a.stats()
+        assert stats["copies_repair"] > 0
+        assert stats["gate_refused"] > 0
+        assert stats["grafts_failed"] == 0
 
 
 async def test_member_is_recognized_as_revoked_by_its_cached_certificate(tmp_path):

@@ -336,6 +336,16 @@ def test_graft_fails_after_graft_max_retries(retries):
     assert me.stats()["grafts_failed"] == 1
 
 
+@pytest.mark.parametrize(("sender", "seq", "failed"), [(1, 2, 0), (1, 1, 1), (1, 3, 1), (0, 2, 1)])
+def test_only_an_answer_to_the_graft_keeps_it_from_counting_as_failed(sender, seq, failed):
+    me = up()
+    effects = me.receive(P[1], ihave(2), 0.0)
+    me.on_unverifiable(P[sender], gossip(seq).bundle)
+    while GraftFailed(ORIGIN, 1, (2, 2)) not in effects:
+        effects = me.advance(me.next_deadline())
+    assert me.stats()["grafts_failed"] == failed
+
+
 def test_failed_range_is_requested_again_when_a_digest_lists_it():
     me = up()
     me.receive(P[1], ihave(1), 0.0)
