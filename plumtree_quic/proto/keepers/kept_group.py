@@ -193,6 +193,9 @@ class KeptGroup:
                 self.ledger.on_crash(process, answer.announced)
         for process in sorted(replicas.keys() - self.replicas.keys()):
             self.replicas[process] = _Session(replicas[process])
+            if self._visit is not None:
+                # It may take what the target has refused, and must hear of that before it starts.
+                self._visit.rotate_at = now
         if not replicas:
             self._failing_since = inf
         self.ledger.is_changed = True  # see `holder`

@@ -117,6 +117,19 @@ async def test_declined_message_is_lost_only_if_it_has_no_keeper(has_keeper):
         assert outcome == (([0], 0) if has_keeper else ([], 1))
 
 
+@pytest.mark.parametrize("delay_s", [0.0, 0.5, 1.0, 1.5])
+@virtual
+async def test_message_that_every_replica_has_declined_keeps_its_place_at_a_new_one(delay_s):
+    async with cluster(1) as net:
+        shop = Shop(net, key=lambda _: "same", order="unordered")
+        await shop.open()
+        await shop.add(1, node_options={"rejected": [b"0"]})
+        await shop.publish(1, interval_s=3 + delay_s)
+        await shop.add(1)
+        await shop.publish(1, interval_s=10)
+        assert shop.calls == [0, 1]
+
+
 @pytest.mark.parametrize("is_keeper_late", [False, True])
 @virtual
 async def test_declined_message_is_lost_if_it_is_older_than_the_named_keeper(is_keeper_late):
