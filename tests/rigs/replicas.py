@@ -132,9 +132,9 @@ class Host:
     def horizon(self):
         return list(self.last_seen.items())
 
-    def first_in_transit(self, stream, seq):
-        held = (each.first for each in self.held_back.values() if each.stream == stream)
-        return min((first for first in held if first <= seq), default=None)
+    def ranges_in_transit(self, stream, seq):
+        held = (each for each in self.held_back.values() if each.stream == stream)
+        return sorted((each.first, min(each.last, seq)) for each in held if each.first <= seq)
 
     def incomplete(self):
         return []

@@ -8,6 +8,7 @@ import attrs
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.driver.streams import Streams
 from plumtree_quic.messages.groups import Process
+from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.groups.members import InTransit
 
 
@@ -29,12 +30,12 @@ class GroupArrivals:
         """See `Arrivals`."""
         return self._streams.is_missing(stream, seq, time.monotonic())
 
-    def first_in_transit(self, stream: Process, seq: int) -> int | None:
+    def ranges_in_transit(self, stream: Process, seq: int) -> Sequence[Range]:
         """See `Arrivals`."""
         if self._streams.is_uncommitted(stream, (1, seq)):
-            return 1
+            return [(1, seq)]
         awaited = filter(self._is_awaited, self._up_to(stream, seq))
-        return min((each.first for each in awaited), default=None)
+        return sorted((each.first, min(each.last, seq)) for each in awaited)
 
     def incomplete(self) -> Sequence[tuple[Process, int]]:
         """See `Arrivals`."""

@@ -85,11 +85,14 @@ class Feed(OrderedSubscription):
 
     def in_transit(self) -> list[InTransit]:
         """Return the group's messages that are incomplete, held back or waiting for a key."""
-        held = [InTransit(each.stream, each.first, each.entries) for each in self.held_back]
+        held = [
+            InTransit(each.stream, each.first, each.last, each.entries) for each in self.held_back
+        ]
         # If a key never arrives, its messages are counted as unreadable instead.
-        held += [InTransit(stream, seqs.lowest, ()) for stream, seqs in self._deferred.items()]
+        for stream, seqs in self._deferred.items():
+            held += [InTransit(stream, first, last, ()) for first, last in seqs.ranges()]
         return held + [
-            InTransit(stream, first, (first,), is_incomplete=True)
+            InTransit(stream, first, first, (first,), is_incomplete=True)
             for (stream, first), chunks in self._chunks.items()
             if self.matches(next(iter(chunks.values())).bundle.topics[0])
         ]

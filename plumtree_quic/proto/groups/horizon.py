@@ -65,9 +65,11 @@ class Horizon:
         awaited = {}
         for stream in self.awaited:
             last = self.last[stream]
-            first = arrivals.first_in_transit(stream, last)
-            if first is not None and (gaps := lacking(stream, first, last)):
-                awaited[stream] = gaps[0][0]
+            # A gap between these can be a message that never arrives, so it must not count.
+            in_transit = arrivals.ranges_in_transit(stream, last)
+            gaps = (gap for each in in_transit for gap in lacking(stream, *each))
+            if (first_gap := next(gaps, None)) is not None:
+                awaited[stream] = first_gap[0]
             elif not self.is_overdue and arrivals.is_missing(stream, last):
                 awaited[stream] = 1
         self.awaited = awaited

@@ -6,6 +6,7 @@ from typing import NamedTuple, Protocol
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keys import Audience
+from plumtree_quic.messages.signed import Range
 
 
 class Members(Protocol):
@@ -49,12 +50,14 @@ class IsKept(Protocol):
 class InTransit(NamedTuple):
     """Messages that have begun to arrive, but are not in the backlog yet.
 
-    `seqs` has the sequence number of each. `is_fetchable` means that they are a large message that
-    a joining replica fetches itself.
+    `seqs` has the sequence number of each, and `first` to `last` is the range of their bundles. An
+    incomplete message has only its first number. `is_fetchable` means that they are a large message
+    that a joining replica fetches itself.
     """
 
     stream: Process
     first: int
+    last: int
     seqs: Iterable[int]
     is_incomplete: bool = False
     is_fetchable: bool = False
@@ -69,8 +72,8 @@ class Arrivals(Protocol):
     def is_missing(self, stream: Process, seq: int) -> bool:
         """Whether this node has yet to see message `seq`, or an earlier one that was announced."""
 
-    def first_in_transit(self, stream: Process, seq: int) -> int | None:
-        """Return the first message up to `seq` that waits for chunks, its key, disk or turn."""
+    def ranges_in_transit(self, stream: Process, seq: int) -> Sequence[Range]:
+        """Return, in order, the messages up to `seq` that wait for chunks, a key, disk or turn."""
 
     def incomplete(self) -> Sequence[tuple[Process, int]]:
         """Return the first number of each large message whose other chunks are still expected."""

@@ -268,7 +268,7 @@ def test_messages_in_transit_are_lost_without_a_keeper_or_a_staying_replica(name
     group = Group(names, is_durable=True)
     group.do("close", "a")
     group.do("settle", 2)
-    in_transit = [InTransit(STREAMS[0], 1, [1, 2]), InTransit(STREAMS[1], 1, [1, 2, 3])]
+    in_transit = [InTransit(STREAMS[0], 1, 2, [1, 2]), InTransit(STREAMS[1], 1, 3, [1, 2, 3])]
     assert group.hosts["a"].replica.count_lost(in_transit) == lost_count
 
 
