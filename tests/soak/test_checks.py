@@ -214,6 +214,22 @@ def test_reader_that_leaves_in_a_partition_must_report_a_message_that_lacks_its_
     assert story.violated == []
 
 
+@pytest.mark.parametrize("publisher", ["api-1", "api-2"])
+def test_caught_up_message_without_a_key_repeats_only_its_publishers_later_ones(publisher):
+    story = Story("private", "reader-1")
+    keyless = story.publish(1.0, publisher)
+    later = story.publish(2.0)
+    first = story["reader-1"]
+    first.started_at = first.ready_at = 3.0
+    story.call("reader-1", later, 3.0)
+    story.processes["reader-1"] = story.end("reader-1", 9.0, is_graceful=True, back_at=10.0)
+    story.call("reader-1", keyless, 10.0)
+    story.call("reader-1", later, 10.0)
+    assert story.violated == ["no duplicates"]
+    first.keyless.add(keyless.number)
+    assert story.violated == ([] if publisher == "api-1" else ["no duplicates"])
+
+
 def test_only_the_last_calls_before_a_crash_are_repeated(group):
     sent = group.publish(1.0)
     group.call("worker#1", sent, 1.0)
@@ -684,6 +700,19 @@ def test_health_returns_unless_its_cause_remains(name, denied_until, violated):
     denial = Event("denial", ["reader-1"], 0.0, denied_until)
     story.history.denials["reader-1", "orders.eu"].append(denial)
     assert story.violated == violated
+
+
+@pytest.mark.parametrize(
+    ("began_at", "healed_at", "is_missing"),
+    [(9.0, 11.0, True), (9.0, 10.2, False), (10.2, 11.0, False)],
+)
+def test_replica_is_missing_only_if_no_peer_could_hear_it_leave(
+    group, began_at, healed_at, is_missing
+):
+    group.end("worker#1", 10.0, is_graceful=True)
+    group.partition("worker#1", began_at, healed_at)
+    group.history.health.append(HealthSample(group["api-1"], 100.0, ("this node has lost 1",)))
+    assert group.violated == ([] if is_missing else ["health returns"])
 
 
 @pytest.mark.parametrize(

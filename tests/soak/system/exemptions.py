@@ -564,8 +564,9 @@ def stopped_before_catching_up(history, first, second):
             if has_checkpoint and sent.publisher.name != first.sent.publisher.name:
                 continue
             is_missing = process.arrivals.get(sent.number, inf) > process.served_until
-            is_awaited = sent.number in process.keyless or sent.size >= LARGE_BYTES[0]
-            if is_missing and is_awaited and process.started_at < sent.began_at < since:
+            is_large = sent.size >= LARGE_BYTES[0] and process.started_at < sent.began_at
+            is_awaited = sent.number in process.keyless or is_large
+            if is_missing and is_awaited and sent.began_at < since:
                 yield attrs.evolve(events.end_of(process), began_at=sent.began_at)
         for fault in faults:
             if fault.kind != "crash" and fault.began_at < first.ended_at + REPEATED_AFTER_CRASH_S:
@@ -895,14 +896,27 @@ def job_has_just_failed(history, sample, reason):
 
 @excuses("health")
 def member_was_not_replaced(history, sample, reason):
-    """Fewer replicas of an identity run than before a crash, so one is still missing."""
+    """Fewer replicas of an identity run than before a crash, so one is still missing.
+
+    To its peers, a replica that was alone in a partition throughout its shutdown has crashed.
+    """
     members = history.processes_of(GROUP) if reason.startswith("this node has lost") else []
     for identity in sorted({each.identity for each in members}):
         replicas = [each for each in members if each.identity == identity]
         remaining_count = sum(each.is_serving for each in replicas)
-        for crash in events.crashes_of(replicas):
+        isolated = [each for each in replicas if _stopped_in_isolation(history, each)]
+        for crash in events.crashes_of(replicas) + [events.end_of(each) for each in isolated]:
             if remaining_count < sum(events.is_running(each, crash) for each in replicas):
                 yield attrs.evolve(crash, ended_at=inf)
+
+
+def _stopped_in_isolation(history, process):
+    return any(
+        each.names == {process.name}
+        and each.began_at <= process.stopping_at
+        and process.closed_at < each.healed_at
+        for each in history.partitions
+    )
 
 
 @excuses("health")
