@@ -1023,6 +1023,37 @@ def test_failed_job_is_listed_until_it_is_resolved():
     assert story.violated == ["resolved jobs are not listed", "failed jobs are listed"]
 
 
+@pytest.mark.parametrize("lister", INSTANCES)
+@pytest.mark.parametrize(
+    ("adoptions", "crashed_at", "is_own_copy_resolved", "is_excused"),
+    [
+        ([16.0], 16.001, False, True),
+        ([16.0], 16.001, True, False),
+        ([16.0], 17.0, False, False),
+        ([16.0], 15.0, False, False),
+        ([16.0, 27.0], 16.001, False, False),
+        ([], 16.001, False, False),
+    ],
+)
+def test_only_an_interrupted_adoption_leaves_a_copy_to_resolve_on_each_instance(
+    lister, adoptions, crashed_at, is_own_copy_resolved, is_excused
+):
+    owner, heir = INSTANCES
+    story = Story("groups durable declared failed_jobs adoption", "worker#1", *INSTANCES)
+    job = story.publish(1.0, owner, is_buggy=True)
+    story.call("worker#1", job, 1.0, "failed")
+    story.history.adoptions += [Event("adoption", [owner], at, at) for at in adoptions]
+    running = {
+        owner: story.end(owner, 5.0, is_graceful=False, back_at=30.0),
+        heir: story.end(heir, crashed_at, is_graceful=False, back_at=17.0),
+    }
+    for name, process in running.items():
+        if name != lister or is_own_copy_resolved:
+            story.history.resolutions.append(Resolution(job, process, 40.0, 40.0))
+    story.history.listings.append(Listing(running[lister], 41.0, [job]))
+    assert story.violated == ([] if is_excused else ["resolved jobs are not listed"])
+
+
 def test_job_that_succeeds_is_never_listed():
     story = FailedJob()
     story.resolve(5.0)

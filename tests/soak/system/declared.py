@@ -45,10 +45,14 @@ def check_listed(history):
         for sent in listing.jobs:
             text = f"{listing.process.name} lists {sent} at {listing.at:.3f}"
             has_failed = any(call.ended_at <= listing.at for call in history.failed_calls(sent))
-            if any(
-                each.sent is sent and each.ended_at < listing.at for each in history.resolutions
-            ):
-                yield Finding("resolved jobs are not listed", text)
+            excuses = [
+                first_use("listed again", history, listing, each)
+                for each in history.resolutions
+                if each.sent is sent and each.ended_at < listing.at
+            ]
+            if excuses:
+                use = excuses[0] if all(excuses) else None
+                yield Finding("resolved jobs are not listed", text, use)
             elif not has_failed and sent not in listed_at:
                 yield Finding("listed jobs have failed", text, first_use("listed", history, sent))
             listed_at.setdefault(sent, listing.at)

@@ -7,6 +7,7 @@ loss can go unnoticed.
 """
 
 from collections import defaultdict
+from itertools import pairwise
 from math import inf
 
 import attrs
@@ -26,6 +27,8 @@ ADOPTION_S = 10.0
 # Rule 4 allows 45 s instead of 15 s after a fault, and two minutes more for poison suspects.
 RECOVERY_S = 30.0
 SUSPECTS_S = 120.0
+# A simulated adoption takes only iterations of the event loop.
+TRANSFER_S = 0.01
 
 EXPIRED = (
     "tree_ids_lost",
@@ -847,6 +850,28 @@ def waited_for_adoption(history, receivers, sent):
     if keepers.adoptions_of(history, name, sent.began_at):
         yield from events.downtimes_of(history, heirs)
         yield from recovering_from_fault(history, heirs)
+
+
+# --- a resolved job is listed ---------------------------------------------------------------------
+
+
+@excuses("listed again")
+def adoption_left_two_copies(history, listing, resolution):
+    """The adopter crashed, and the publisher returned before the next attempt.
+
+    Neither can then open the other's store, so each lists its copy until that one is resolved.
+    """
+    sent = resolution.sent
+    name = sent.publisher.name
+    if listing.process.name == resolution.process.name:
+        return
+    adoptions = [each.began_at for each in keepers.adoptions_of(history, name, sent.began_at)]
+    for old, new in pairwise(keepers.processes_of(history, name, sent)):
+        attempts = [at for at in adoptions if old.ended_at <= at <= new.started_at]
+        if attempts and new.started_at <= listing.at:
+            for crash in events.crashes_of(history.processes_of(keepers.sibling_of(name))):
+                if 0 <= crash.began_at - max(attempts) <= TRANSFER_S:
+                    yield crash
 
 
 # --- a node is not healthy ------------------------------------------------------------------------
