@@ -435,6 +435,20 @@ async def test_node_warns_if_it_cannot_leave_messages_to_its_next_process(
         assert ("next process may skip" in caplog.text) == bool(has_late_message and is_cut_off)
 
 
+@virtual
+async def test_next_process_gets_what_a_node_caught_up_on_after_it_had_left():
+    async with cluster(1, config=CONFIG) as net:
+        reader = await SlowReader(net).start(settle_s=3)
+        with net.partition(reader.node):
+            await net[0].broadcast(b"missed", "news")
+            await asyncio.sleep(10)  # it is declared failed
+            await reader.node.leave()
+        await asyncio.sleep(10)
+        await reader.node.shutdown()
+        await reader.start(settle_s=5)
+        assert (reader.received, reader.alarms) == ([b"missed"], [])
+
+
 class Watcher(Delegate):
     def __init__(self):
         self.departures = []
