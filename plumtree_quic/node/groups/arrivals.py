@@ -8,7 +8,7 @@ import attrs
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.driver.streams import Streams
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.signed import Range
+from plumtree_quic.messages.signed import MemberState, Range
 from plumtree_quic.proto.groups.members import InTransit
 
 
@@ -43,9 +43,9 @@ class GroupArrivals:
         return [(each.stream, each.first) for each in filter(self._is_awaited, large)]
 
     def _is_awaited(self, message: InTransit) -> bool:
-        # Once its publisher is gone, an incomplete message may never complete.
+        # Once its publisher has ended, an incomplete message may never complete.
         return not message.is_incomplete or self._awaits_chunks(
-            message.stream, message.first, self._is_live(message.stream)
+            message.stream, message.first, self._may_be_running(message.stream)
         )
 
     def is_receiving(self, stream: Process, seq: int) -> bool:
@@ -72,3 +72,10 @@ class GroupArrivals:
     def _is_live(self, stream: Process) -> bool:
         publisher = self._driver.members.get(stream[0])
         return publisher is not None and publisher.is_live and publisher.epoch == stream[1]
+
+    def _may_be_running(self, stream: Process) -> bool:
+        """A publisher that was declared dead may only be paused or cut off."""
+        publisher = self._driver.members.get(stream[0])
+        if publisher is None or publisher.epoch != stream[1]:
+            return False
+        return publisher.state is not MemberState.LEFT

@@ -9,6 +9,7 @@ import pytest
 from plumtree_quic import MemoryStore, PlumtreeConfig
 from plumtree_quic.testing import cluster
 from tests.node.groups.test_durable_joins import drop_later_chunks, private  # noqa: F401
+from tests.node.pubsub.test_large import stop_before
 from tests.rigs.durable import KEYS, Shop
 from tests.rigs.private import drop_keys, virtual
 from tests.rigs.workers import Worker
@@ -82,6 +83,34 @@ async def test_leaving_replica_hands_over_the_messages_behind_a_gap(cause, durab
         reason = "sealed_unreadable" if cause == "key" else "group_dropped_abandoned"
         assert shop.losses[reason] == 1
         assert shop.losses["group_dropped_abandoned"] == (cause == "chunks")
+
+
+@pytest.mark.parametrize("outcome", ["returns", "crashes"])
+@virtual
+async def test_handed_over_messages_wait_for_a_large_one_of_an_unreachable_publisher(outcome):
+    async with cluster(1, config=attrs.evolve(LARGE, message_cache_ttl=60)) as net:
+        shop = Shop(net, TOPICS, durable=False)
+        web = await shop.open(store=None)
+        leaving, _ = await shop.add(2)
+        await shop.publish(1, topic="orders", interval_s=1)
+        resume = stop_before(web, 3)
+        shop.sent += 1
+        payload = b"1 " + Random(1).randbytes(200_000)
+        sending = asyncio.create_task(web.broadcast(payload, "orders"))
+        await asyncio.sleep(0.5)
+        await shop.publish(KEYS, topic="orders", interval_s=0.1)
+        await shop.add(1)
+        with net.partition(web):
+            await shop.stop(leaving)
+            await asyncio.sleep(20)
+            assert shop.calls == [0]
+            if outcome == "crashes":
+                net.crash(web)
+                sending.cancel()
+        resume()
+        await asyncio.sleep(60)
+        missing = [1] if outcome == "crashes" else []
+        assert (shop.missing, shop.repeats, shop.is_ordered) == (missing, 0, True)
 
 
 @virtual
