@@ -220,7 +220,7 @@ class CatchUp:
         if first_stored > start:
             # The other evicted messages have already been reported as lost.
             if lost := self.keyless.awaited.within(start, first_stored - 1):
-                self._fail_evicted(sum(last - first + 1 for first, last in lost))
+                self._fail_evicted(lost)
             self.keyless.pop_due(start, first_stored - 1)
         for stored in page.kept:
             if not self.keyless.due or not stored.at <= self._read_offset < stored.next_at:
@@ -312,7 +312,8 @@ class CatchUp:
         """
         first = self.next_offset
         self.next_offset = end_offset
-        if self._cursor.acked.covers(first, end_offset - 1):
+        unacked = self._cursor.acked.missing(first, end_offset - 1)
+        if not unacked:
             return
         if self.name:
             self._store.acknowledge(self.name, first, end_offset - 1)
@@ -320,9 +321,10 @@ class CatchUp:
             is_last_stored and end_offset <= self._cursor.first_new_offset
         ):
             return
-        self._fail_evicted(end_offset - first)
+        self._fail_evicted(unacked)
 
-    def _fail_evicted(self, count: int) -> None:
+    def _fail_evicted(self, offsets: Sequence[Range]) -> None:
+        count = sum(last - first + 1 for first, last in offsets)
         self.subscription.fail(
             f"the store evicted up to {count} messages before this subscription read "
             "them; read faster, or raise the store's limits (storage.max_messages, "

@@ -125,6 +125,18 @@ def test_eviction_is_reported_despite_many_unacked_ranges():
     assert "the store evicted up to" in later.errors[0]
 
 
+def test_eviction_error_does_not_count_acknowledged_messages():
+    store = MemoryStore(messages_max=6)
+    for seq in range(1, 7):
+        store.put(bundle(seq), node("o"), 1, 0)
+    earlier, later = FakeSubscription(), FakeSubscription()
+    catch_up(store, earlier)[0].pull()
+    for seq in range(7, 13):
+        store.put(bundle(seq), node("o"), 1, 0)
+    catch_up(store, later)[0].pull()
+    assert "the store evicted up to 3 messages" in later.errors[0]
+
+
 @pytest.mark.parametrize("page_bytes", [1, 1 << 20])
 @pytest.mark.parametrize("gone", ["b", "c", "e"])
 def test_bundle_lost_before_subscribing_does_not_fail_the_subscription(
