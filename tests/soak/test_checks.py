@@ -9,6 +9,7 @@ from plumtree_quic import Gap, MessageId, NodeId
 from tests.soak.system import checks
 from tests.soak.system.history import (
     ALWAYS,
+    EVICTION,
     GROUP,
     Blackout,
     Call,
@@ -525,6 +526,17 @@ def test_store_reports_only_what_it_evicted_before_its_ack(acked_at, violated):
     story = Story("acks stores expiry", "reader-1")
     story.call("reader-1", story.publish(1.0), 1.0, acked_at=acked_at)
     story["reader-1"].losses.append((45.0, "store_unacked_evicted", 1))
+    assert story.violated == violated
+
+
+@pytest.mark.parametrize(
+    ("acked_at", "failed_at", "violated"),
+    [(50.0, 45.0, []), (44.0, 45.0, ["reports are true"]), (50.0, 40.0, ["reports are true"])],
+)
+def test_iterator_fails_only_for_an_expired_unacknowledged_message(acked_at, failed_at, violated):
+    story = Story("acks stores expiry", "reader-1")
+    story.call("reader-1", story.publish(1.0), 1.0, acked_at=acked_at)
+    story["reader-1"].losses.append((failed_at, EVICTION, 1))
     assert story.violated == violated
 
 

@@ -297,6 +297,17 @@ def test_own_policies_differ_on_every_node(tmp_path):
     assert len(rules) == len(names)
 
 
+@pytest.mark.slow
+def test_reader_resubscribes_after_its_unreadable_messages_expire():
+    scenario = attrs.evolve(
+        SCENARIOS["down_for_hours"], settings={"publishers": 2, "readers": 1, "replicas": 1}
+    )
+    # With this seed, the policy of api-2 keeps a topic from reader-1.
+    outcome = run(scenario.plan(42043, ["acks", "own_policies"]), scenario.script)
+    assert_passed(outcome)
+    assert any("the store evicted" in text for _, text in outcome.timeline)
+
+
 def test_unreadable_message_without_a_report_is_noticed(monkeypatch, impatient):
     monkeypatch.setattr(Decrypter, "unreadable", lambda *_: [])
     monkeypatch.setattr(LossWatch, "poll", lambda *_, **__: [])

@@ -10,6 +10,7 @@ from plumtree_quic import MessageId
 from plumtree_quic.messages.keys import KeyRef
 from tests.soak.system.plan import Plan
 
+EVICTION = "eviction errors"  # the reason in `Process.losses` for an iterator that failed
 GROUP = "billing"
 # The member that no fault touches. It reads all topics, and so shows which messages have spread.
 WITNESS = "witness"

@@ -20,6 +20,7 @@ import attrs
 from plumtree_quic import (
     Gap,
     LinkError,
+    LocalProtocolError,
     MessageId,
     NodeClosed,
     NodeId,
@@ -30,7 +31,7 @@ from plumtree_quic import (
 )
 from plumtree_quic.node.rpc.routing import Router
 from tests.rigs import inside
-from tests.soak.system.history import ALWAYS, GROUP, Call, Confirmation, Request, Sent
+from tests.soak.system.history import ALWAYS, EVICTION, GROUP, Call, Confirmation, Request, Sent
 from tests.soak.system.pauses import owned_by
 from tests.soak.system.plan import ARCHIVE, BANDWIDTH, LARGE_BYTES, READER_CONCURRENCY
 from tests.soak.system.policies import DEAD_LETTERS, PRIVATE_TOPICS, PUBLIC_TOPIC
@@ -312,7 +313,19 @@ class Workload:
             options["order"] = "fifo"
         else:
             options["on_gap"] = lambda: process.on_gap_times.append(self._now())
-        self._deployment.spawn(self._read(process, node.subscribe(ORDERS, **options)))
+        self._deployment.spawn(self._follow(process, node, node.subscribe(ORDERS, **options)))
+
+    async def _follow(self, process, node, subscription):
+        """Read a subscription, and reopen it after an eviction, as its error advises."""
+        try:
+            await self._read(process, subscription)
+        except LocalProtocolError as error:
+            if "acks" not in self._plan or "the store evicted" not in str(error):
+                raise
+            self._deployment.log(f"{process.name} gets the error: {error}")
+            process.losses.append((self._now(), EVICTION, 1))  # its count is only an upper bound
+            if process.served_until == inf:
+                self._subscribe(process, node)
 
     def _begin(self, process, message):
         sent = self._history.sent_of(message)
