@@ -30,6 +30,12 @@ class _Reservation:
     waiting: list[tuple[Process, int]] = attrs.field(factory=list)
     keys: dict[bytes, int] = attrs.field(factory=dict)
 
+    def add(self, entry: Entry) -> None:
+        position = (entry.stream, entry.seq)
+        self.last = max(self.last, position)
+        self.waiting.append(position)
+        self.keys[entry.key] = min(entry.sent_at, self.keys.get(entry.key, entry.sent_at))
+
     def is_over(self, is_waiting: Callable[[Process, int], bool], now: float) -> bool:
         # The last message does not stand for all, because another replica may have finished it.
         while self.waiting and not is_waiting(*self.waiting[-1]):
@@ -44,6 +50,8 @@ class Reservations:
     active: dict[MemberKey, _Reservation] = attrs.field(factory=dict)
     # The number of messages that wait for a reserved key.
     parked_count: int = 0
+    # The messages whose keys stay reserved after their publisher's active reservation has ended.
+    _successors: dict[MemberKey, _Reservation] = attrs.field(factory=dict)
     # By key, each waiting message and the time of the last `update` before it was parked.
     _parked: dict[bytes, dict[Entry, float]] = attrs.field(factory=dict)
     _updated_at: float = 0.0
@@ -54,13 +62,16 @@ class Reservations:
         return tuple(each.last for each in self.active.values())
 
     def add(self, entry: Entry, expires_at: float) -> None:
-        """Reserve a message's key. This never extends its publisher's current reservation."""
+        """Reserve a message's key until at least `expires_at`, or until it no longer waits."""
+        origin = entry.stream[0]
         position = (entry.stream, entry.seq)
-        reservation = self.active.setdefault(entry.stream[0], _Reservation(expires_at, position))
-        reservation.last = max(reservation.last, position)
-        reservation.waiting.append(position)
-        keys = reservation.keys
-        keys[entry.key] = min(entry.sent_at, keys.get(entry.key, entry.sent_at))
+        reservation = self.active.setdefault(origin, _Reservation(expires_at, position))
+        reservation.add(entry)
+        if expires_at > reservation.expires_at:
+            # The active one is not extended, because only its end releases overdue messages.
+            successor = self._successors.setdefault(origin, _Reservation(expires_at, position))
+            successor.expires_at = max(successor.expires_at, expires_at)
+            successor.add(entry)
 
     def park(self, entry: Entry) -> bool:
         """Keep a message until `update` returns it, if it must wait."""
@@ -88,6 +99,10 @@ class Reservations:
         if not ended:
             return []
         keys = dict.fromkeys(key for origin in ended for key in self.active.pop(origin).keys)
+        for origin in ended:
+            successor = self._successors.pop(origin, None)
+            if successor is not None and not successor.is_over(is_waiting, now):
+                self.active[origin] = successor
         # Overlapping reservations must not keep a message waiting indefinitely.
         cutoff = now - MAX_RESERVATION_S
         candidates: dict[Entry, float] = {}

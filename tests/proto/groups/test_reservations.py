@@ -138,6 +138,33 @@ def test_backlog_is_not_overtaken_while_a_call_of_the_keeper_times_out():
     assert run(replica, lifted_at) == [1, 2]
 
 
+@pytest.mark.parametrize(("is_lifted", "started"), [(True, [2, 3, 4]), (False, [3, 4])])
+def test_fresh_barrier_outlasts_an_earlier_reservation_of_its_publisher(is_lifted, started):
+    replica = replica_at(5)
+    replica.reserve_keys(job(2), 1.0, 5.0)  # until time 6
+    replica.receive(job(3, OTHER), 5.0)
+    replica.set_barriers(API, ((STREAM, 1),), 5.5)
+    replica.receive(job(2), 5.5)
+    assert run(replica, 7.0) == []
+    replica.receive(job(4, OTHER), 7.0)
+    assert run(replica, 9.0) == []
+    if is_lifted:
+        replica.set_barriers(API, (), 9.0)
+    assert run(replica, 5.5 + FRESH_S) == started
+
+
+def test_barrier_that_keeps_moving_cannot_keep_a_message_waiting():
+    replica = replica_at(1)
+    started = []
+    for second in range(1, 3 + 2 * int(MAX_RESERVATION_S)):
+        replica.set_barriers(API, ((STREAM, second),), second)
+        replica.receive(parcel(100 + second, 100 + second, key=b"key", sent_at=1), second)
+        if second == 1:
+            replica.receive(job(2, OTHER), second)
+        started += run(replica, second)
+    assert started == [2]
+
+
 def test_barrier_that_moves_twice_in_a_row_keeps_the_order(monkeypatch):
     monkeypatch.setattr(assigner, "SLICE_MESSAGES", 2)
     replica = replica_at(1)
