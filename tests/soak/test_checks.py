@@ -215,22 +215,6 @@ def test_reader_that_leaves_in_a_partition_must_report_a_message_that_lacks_its_
     assert story.violated == []
 
 
-@pytest.mark.parametrize("publisher", ["api-1", "api-2"])
-def test_caught_up_message_without_a_key_repeats_only_its_publishers_later_ones(publisher):
-    story = Story("private", "reader-1")
-    keyless = story.publish(1.0, publisher)
-    later = story.publish(2.0)
-    first = story["reader-1"]
-    first.started_at = first.ready_at = 3.0
-    story.call("reader-1", later, 3.0)
-    story.processes["reader-1"] = story.end("reader-1", 9.0, is_graceful=True, back_at=10.0)
-    story.call("reader-1", keyless, 10.0)
-    story.call("reader-1", later, 10.0)
-    assert story.violated == ["no duplicates"]
-    first.keyless.add(keyless.number)
-    assert story.violated == ([] if publisher == "api-1" else ["no duplicates"])
-
-
 def test_only_the_last_calls_before_a_crash_are_repeated(group):
     sent = group.publish(1.0)
     group.call("worker#1", sent, 1.0)

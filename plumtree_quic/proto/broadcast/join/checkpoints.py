@@ -27,21 +27,21 @@ MAX_CHECKPOINTS = 32
 def make_checkpoint(
     streams: Streams,
     until: float,
-    held_from: Mapping[MemberKey, tuple[int, int]],
+    held_from: Mapping[StreamKey, int],
     *,
     is_ordered: bool = False,
 ) -> Checkpoint:
     """List the messages that arrived before `until`, recent origins first.
 
-    `held_from` has the epoch and sequence number of an origin's first undelivered message, where
-    its list ends. `is_ordered` is true if the node has had a FIFO subscription.
+    `held_from` has a stream's first undelivered message, where its list ends. `is_ordered` is true
+    if the node has had a FIFO subscription, which also needs the origin's later epochs again.
     """
     entries: list[DigestEntry] = []
     ranges_left = MAX_CHECKPOINT_RANGES
     for origin in sorted(streams.origins.values(), key=_recency, reverse=True):
         if origin is streams.local.origin:
             continue
-        for key, delivered in _delivered(origin, until, held_from.get(origin.key), is_ordered):
+        for key, delivered in _delivered(origin, until, held_from, is_ordered):
             if ranges := delivered[:ranges_left]:
                 entries.append(DigestEntry(*key, tuple(ranges)))
                 ranges_left -= len(ranges)
@@ -49,16 +49,16 @@ def make_checkpoint(
 
 
 def _delivered(
-    origin: Origin, until: float, held: tuple[int, int] | None, is_ordered: bool
+    origin: Origin, until: float, held_from: Mapping[StreamKey, int], is_ordered: bool
 ) -> Iterator[tuple[StreamKey, list[Range]]]:
     """Yield the cached ranges that arrived before `until`, for each stream from the oldest."""
     for epoch, stream in sorted(origin.epochs.items()):
-        if held is not None and epoch > held[0]:
+        if is_ordered and any(key == origin.key and each < epoch for key, each in held_from):
             return
         # Stop at the first open gap, because the next process would take it for history.
         last = stream.seen.end_of(stream.settled_through + 1)
-        if held is not None and epoch == held[0]:
-            last = min(last, held[1] - 1)
+        if stream.key in held_from:
+            last = min(last, held_from[stream.key] - 1)
         recent = stream.cached_since(until)
         if is_ordered and recent:
             # If a FIFO subscriber gets a message again, it must get the later ones again too.

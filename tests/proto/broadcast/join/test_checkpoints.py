@@ -56,8 +56,18 @@ def test_checkpoint_ends_before_the_first_held_up_message_whenever_it_arrived(se
     me = core_with([])
     for each in (bundle(1), bundle(4), bundle(3), bundle(1, epoch=2), bundle(2)):
         me.receive(OTHER, Gossip(1, each), 1.0)
-    made = make_checkpoint(me.streams, 9.0, {bundle(1).origin: (1, seq)})
+    made = make_checkpoint(me.streams, 9.0, {(bundle(1).origin, 1): seq}, is_ordered=True)
     assert made.entries == (entries((1, 2)) if seq == 3 else ())
+
+
+def test_held_up_message_does_not_repeat_later_epochs_for_an_unordered_reader():
+    me = core_with([1, 2])
+    for epoch in (2, 3):
+        for seq in (1, 2):
+            me.receive(OTHER, Gossip(1, bundle(seq, epoch=epoch)), 3.0)
+    origin = bundle(1).origin
+    made = make_checkpoint(me.streams, 9.0, {(origin, 1): 1, (origin, 3): 2})
+    assert {entry.epoch: entry.held for entry in made.entries} == {2: ((1, 2),), 3: ((1, 1),)}
 
 
 def test_stream_is_dated_by_its_first_arrival_although_earlier_messages_follow():
