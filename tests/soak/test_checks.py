@@ -215,6 +215,30 @@ def test_reader_that_leaves_in_a_partition_must_report_a_message_that_lacks_its_
     assert story.violated == []
 
 
+@pytest.mark.parametrize(
+    ("features", "is_graceful", "has_key_holder", "violated"),
+    [
+        ("private", False, False, []),
+        ("private", True, False, ["reports are true"]),
+        ("private", False, True, ["reports are true"]),
+        ("private stores", False, False, ["reports are true"]),
+    ],
+)
+def test_only_a_crash_without_a_store_makes_a_delivered_message_unreadable(
+    features, is_graceful, has_key_holder, violated
+):
+    story = Story(features, "reader-1")
+    sent = story.publish(1.0)
+    story.history.audiences[sent.id] = {"reader-1"}
+    story["reader-1"].arrivals[sent.number] = 1.0
+    story.call("reader-1", sent, 1.0)
+    if not has_key_holder:
+        story.end("api-1", 3.0, is_graceful=False)
+    successor = story.end("reader-1", 4.0, is_graceful=is_graceful, back_at=5.0)
+    successor.losses.append((70.0, "sealed_unreadable", 1))
+    assert story.violated == violated
+
+
 def test_only_the_last_calls_before_a_crash_are_repeated(group):
     sent = group.publish(1.0)
     group.call("worker#1", sent, 1.0)

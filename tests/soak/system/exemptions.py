@@ -461,6 +461,21 @@ def acknowledged_after_retention(history, receivers, sent, at):
         yield Event("expiry", [receivers[0].name], expires_at, at)
 
 
+@excuses("resent")
+def delivered_before_a_crash(history, process, sent, reason):
+    """Without a store, a node cannot know that its crashed predecessor had read a message.
+
+    The key is gone if its publisher has ended too.
+    """
+    is_keyless = sent.id in history.audiences and sent.publisher.ended_at < inf
+    if reason != "sealed_unreadable" or not is_keyless or history.plan.has_store(process.name):
+        return
+    if sent.number not in process.arrivals:
+        for earlier in history.processes_of(process.name):
+            if sent.number in earlier.arrivals and earlier.crashed_at < process.started_at:
+                yield events.crash_of(earlier)
+
+
 @excuses("rejection")
 def signer_is_revoked(history, process, at):
     """Nodes reject what a revoked identity has signed, and it is disconnected from them."""

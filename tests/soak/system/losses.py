@@ -105,7 +105,7 @@ def reportable(history, process, at, reason, counted):
             use = first_use("evicted", history, receivers, sent, at)
             use = use or _use_for_gap(history, receivers, sent)
         elif reason != "order_late" and _has_arrived(receivers, sent, at):
-            use = None
+            use = first_use("resent", history, process, sent, reason)
         else:
             use = _use_for_gap(history, receivers, sent)
         if use is not None:
