@@ -319,23 +319,39 @@ async def test_reader_that_stops_reports_what_still_waits(payload):
         assert [(loss.reason, loss.count) for loss in losses] == [("sealed_unreadable", 1)]
 
 
+@pytest.mark.parametrize("is_cut_off", [False, True])
 @virtual
-async def test_reader_reports_a_message_that_arrives_without_its_key_during_the_shutdown():
-    watch, losses = RecordingDelegate(), []
+async def test_keyless_message_during_the_shutdown_is_left_to_the_next_process_or_reported(
+    is_cut_off,
+):
+    watch, losses, received = RecordingDelegate(), [], []
     watch.on_loss = losses.append
-    async with publisher_and_reader(store=None, delegate=watch) as (_, publisher, reader):
+
+    async def handle(message):
+        received.append(message.payload)
+
+    async with publisher_and_reader(store=None, delegate=watch) as (net, publisher, reader):
 
         @reader.subscriber("news")
         async def slow(message):
             await asyncio.sleep(1)
             await publisher.broadcast(b"4.20", "pay.eu")
             await asyncio.sleep(1)
+            if is_cut_off:
+                net.partition(reader)
 
         withhold_key(reader)
         await publisher.broadcast(b"", "news")
         await asyncio.sleep(0.1)
         await reader.shutdown()
-        assert [(loss.reason, loss.count) for loss in losses] == [("sealed_unreadable", 1)]
+        if is_cut_off:
+            assert [(loss.reason, loss.count) for loss in losses] == [("sealed_unreadable", 1)]
+        else:
+            reader = net.node("r")
+            reader.subscriber("pay.eu", handle)
+            await reader.start()
+            await asyncio.sleep(5)
+            assert (received, losses) == ([b"4.20"], [])
 
 
 @virtual
