@@ -19,6 +19,7 @@ from typing import Any
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.errors import escape
 
 __all__ = [
@@ -132,7 +133,7 @@ def _summarize_error(error: BaseException) -> str:
     return f"{type(error).__name__}: {error}" if isinstance(error, UnicodeError) else repr(error)
 
 
-@attrs.define
+@structs.define
 class _Window:
     ends_at: float
     logged_count: int = 0

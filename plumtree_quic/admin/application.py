@@ -12,6 +12,7 @@ from typing import Any
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.node import Node
 from plumtree_quic.node.application import ApplicationStatus
 from plumtree_quic.observe.calls import CallStats
@@ -29,7 +30,7 @@ MAX_INTERVALS = 30
 _Calls = Mapping[tuple[str, str | int], CallStats]
 
 
-@attrs.frozen
+@structs.frozen
 class _Interval:
     started_at: float
     calls: _Calls  # as of `started_at`

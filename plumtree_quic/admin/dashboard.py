@@ -13,9 +13,8 @@ from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-import attrs
-
 import plumtree_quic
+from plumtree_quic import structs
 from plumtree_quic.admin.application import ApplicationRecorder, failure_counts, percentile_ms
 from plumtree_quic.admin.reports import notices
 from plumtree_quic.errors import PlumtreeError, escape
@@ -59,7 +58,7 @@ _MEMBER_EVENT_TEXT = {
 }
 
 
-@attrs.frozen
+@structs.frozen
 class _Sample:
     taken_at: float
     counter_values: tuple[int, ...]  # the counters in _RATE_COUNTERS

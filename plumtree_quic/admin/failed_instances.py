@@ -11,6 +11,7 @@ from pathlib import Path
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.admin.control_client import (
     RESPONSE_TIMEOUT_S,
     SOCKET_NAME,
@@ -28,7 +29,7 @@ from plumtree_quic.node.siblings import MARKER_FILE
 _CHANGE_TIMEOUT_S = 3_600.0
 
 
-@attrs.define
+@structs.define
 class InstanceJobs:
     """The failed jobs of one group.
 

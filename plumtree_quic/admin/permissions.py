@@ -18,9 +18,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 
-import attrs
-
-from plumtree_quic import system
+from plumtree_quic import structs, system
 from plumtree_quic.admin.peercred import PeerUser, get_peer_user, untrusted_reason
 from plumtree_quic.config.socket_groups import PERMISSIONS, parse_groups
 from plumtree_quic.errors import ConfigError, NotAllowed
@@ -71,7 +69,7 @@ class PermissionDenied(NotAllowed):
     """The process lacks permission for this call. Raised before the call's payload is used."""
 
 
-@attrs.frozen
+@structs.frozen
 class Permissions:
     """The permissions of one connected process.
 
@@ -104,7 +102,7 @@ class Permissions:
 _OWNER_PERMISSIONS = Permissions(frozenset(PERMISSIONS), None)
 
 
-@attrs.frozen
+@structs.frozen
 class _Group:
     gid: int
     name: str

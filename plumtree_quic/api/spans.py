@@ -30,7 +30,7 @@ from opentelemetry.trace import (
     Tracer,
 )
 
-from plumtree_quic import wire
+from plumtree_quic import structs, wire
 from plumtree_quic.api.message import Message
 from plumtree_quic.api.work import WorkOptions
 from plumtree_quic.concurrency.user_code import is_awaitable, name_of
@@ -51,7 +51,7 @@ Attributes = dict[str, str | int]
 _T = TypeVar("_T")
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class OpenSpan:
     """An operation in progress. As a context manager, it ends the span and records any exception.
 

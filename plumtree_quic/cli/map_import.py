@@ -8,8 +8,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.config.textfiles import decode, parse_toml, read_text
 from plumtree_quic.errors import ConfigError, quote
 
@@ -19,7 +18,7 @@ _BINARY = "$base64"
 _TEXT = (str, datetime.date, datetime.time)
 
 
-@attrs.frozen
+@structs.frozen
 class _Number:
     """A number as it was written, because a float would lose digits."""
 

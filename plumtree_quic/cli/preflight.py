@@ -22,7 +22,7 @@ from pathlib import Path
 
 import attrs
 
-from plumtree_quic import system
+from plumtree_quic import structs, system
 from plumtree_quic.admin.control_client import send_request, socket_path
 from plumtree_quic.admin.permissions import AccessControl
 from plumtree_quic.cli.connect import (
@@ -95,7 +95,7 @@ class Severity(Enum):
     FAILURE = "failure"  # the node could not start or connect
 
 
-@attrs.frozen
+@structs.frozen
 class Finding:
     """One line of the report. `fix` is the suggested fix, or "" if the check passed."""
 
@@ -466,7 +466,7 @@ def _check_tracing(settings: Settings) -> Iterator[Finding]:
         yield _passed("tracing", f"the exporter {exporter} is installed")
 
 
-@attrs.frozen
+@structs.frozen
 class _LocalAddresses:
     """The addresses that the node would bind and advertise."""
 
@@ -665,7 +665,7 @@ def _check_seed(
     return Finding(check, Severity.FAILURE, message, fix), None
 
 
-@attrs.frozen
+@structs.frozen
 class _TimeoutRule:
     """The setting `field` should be at least `round_trips` times the round-trip time."""
 

@@ -12,7 +12,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any
 
-import attrs
 import click
 from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
 from rich.measure import Measurement
@@ -20,6 +19,7 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
+from plumtree_quic import structs
 from plumtree_quic.admin.control_client import send_request, socket_path
 from plumtree_quic.cli.control import state_dir_option
 from plumtree_quic.cli.flags import json_option
@@ -47,7 +47,7 @@ def elide(text: str, width: int) -> str:
     return f"{text[: max(0, width - tail_length - 1)]}…{text[len(text) - tail_length :]}"
 
 
-@attrs.frozen
+@structs.frozen
 class _Cell:
     """A plain-text table cell that elides long words to fit its column."""
 

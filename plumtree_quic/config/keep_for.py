@@ -3,15 +3,14 @@
 import re
 from collections.abc import Iterable
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.config.normalize import clean
 from plumtree_quic.errors import ConfigError, quote
 
 EXAMPLE = "billing:/node/billing:charges"
 
 
-@attrs.frozen
+@structs.frozen
 class KeepFor:
     """The arguments of one call of `Node.keep_for`, which validates them further."""
 

@@ -13,8 +13,7 @@ import unicodedata
 from collections.abc import Mapping
 from urllib.parse import urlsplit
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.errors import ConfigError, looks_like_file_contents, quote, redact
 
 # Characters that str.strip() keeps: zero-width characters, direction marks, the BOM and NUL.
@@ -121,7 +120,7 @@ def host_names(text: str) -> tuple[str, ...]:
     return tuple(dict.fromkeys(names))
 
 
-@attrs.frozen
+@structs.frozen
 class ExpandedPath:
     """An expanded path. If expansion was skipped, `note` is a warning that explains why."""
 

@@ -11,9 +11,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Protocol
 
-import attrs
-
-from plumtree_quic import system
+from plumtree_quic import structs, system
 
 # The clocks are read in sequence, and a busy machine can preempt the process in between. A reading
 # is trusted if it took at most MAX_READ_DURATION_S, or was the fastest of MAX_READS attempts.
@@ -55,7 +53,7 @@ def wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-@attrs.frozen
+@structs.frozen
 class ClockJump:
     """How far the clocks diverged since the last check.
 
@@ -68,7 +66,7 @@ class ClockJump:
     stepped_s: float
 
 
-@attrs.frozen
+@structs.frozen
 class _Reading:
     """A reading of all clocks, bracketed by two readings of the monotonic clock."""
 

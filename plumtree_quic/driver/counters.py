@@ -2,6 +2,7 @@
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.net.link import CloseCode
 
 # Reason labels by close code. "silent" (0) means that the link ended without a close code.
@@ -12,7 +13,7 @@ LINK_DOWN_REASONS = (*_REASON_BY_CODE.values(), "other")
 """The reasons why links close. `Counters.as_dict` reports each as links_down_REASON."""
 
 
-@attrs.define
+@structs.define
 class Counters:
     """The driver's counters, as they appear in `Node.stats()`."""
 

@@ -17,6 +17,7 @@ from math import inf
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.driver.persistence import Persistence
 from plumtree_quic.ids import MemberKey
@@ -33,7 +34,7 @@ BundleKey = tuple[MemberKey, int, int]
 """A bundle's origin, epoch and first sequence number."""
 
 
-@attrs.define
+@structs.define
 class _Verdict:
     last: int
     is_unused: bool = False

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.config.node import MAX_SEEDS
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId
@@ -13,7 +14,7 @@ if TYPE_CHECKING:
     from plumtree_quic.driver.driver import Driver
 
 
-@attrs.frozen(kw_only=True)
+@structs.frozen(kw_only=True)
 class JoinProgress:
     """A snapshot of a node's join, and of its dials to some seeds.
 

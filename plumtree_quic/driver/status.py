@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.config.addresses import join_address
 from plumtree_quic.driver.link_stats import mean_delay_s
 from plumtree_quic.errors import PlumtreeError
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 _LIVE_STATES = (MemberState.ALIVE, MemberState.SUSPECT)
 
 
-@attrs.frozen(kw_only=True)
+@structs.frozen(kw_only=True)
 class LinkSnapshot:
     """The state of one link. See `Peer` for the fields. They are empty if it has just closed."""
 

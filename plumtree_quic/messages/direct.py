@@ -4,6 +4,8 @@ from enum import IntEnum
 
 import attrs
 
+from plumtree_quic import structs
+
 MAX_BUILTIN_BYTES = 810_000
 """The largest call to a built-in handler, whatever `max_message_size` is."""
 BUILTINS_SINCE = (1, 3)
@@ -79,7 +81,7 @@ class RejectReason(IntEnum):
 
 
 # These two are created for every request, and a frozen class takes three times as long to create.
-@attrs.define
+@structs.define
 class CallPayload:
     """A call to the handler `name`. `timeout_s` is the time left until the caller's deadline.
 
@@ -93,7 +95,7 @@ class CallPayload:
     trace: bytes = b""
 
 
-@attrs.define
+@structs.define
 class Direct:
     """A point-to-point message, request or reply.
 
@@ -107,7 +109,7 @@ class Direct:
     call: CallPayload | None = attrs.field(default=None, eq=False, repr=False)
 
 
-@attrs.frozen
+@structs.frozen
 class Piece:
     """Part of a large call or reply, sent at lowest priority and only after PIECES_WANTED.
 

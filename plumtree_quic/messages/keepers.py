@@ -5,8 +5,7 @@ A keeper is a publisher, for its own messages, or a node that the group names in
 
 from typing import NamedTuple
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.groups import (
     ForwardedBundle,
@@ -33,7 +32,7 @@ MAX_SHAPE_PATTERNS = 256
 MAX_SHAPE_BYTES = 16_000
 
 
-@attrs.frozen
+@structs.frozen
 class Shape:
     """A group's patterns, and whether its `keepers` name the node that asked.
 
@@ -53,7 +52,7 @@ class Shape:
         return len(patterns) <= MAX_SHAPE_PATTERNS and size <= MAX_SHAPE_BYTES
 
 
-@attrs.frozen
+@structs.frozen
 class Declaration:
     """The arguments of `Node.keep_for`."""
 
@@ -81,7 +80,7 @@ class Progress(NamedTuple):
     dropped: tuple[Range, ...] = ()
 
 
-@attrs.frozen(kw_only=True)
+@structs.frozen(kw_only=True)
 class Offer:
     """A keeper's call to a replica.
 
@@ -112,7 +111,7 @@ class Offer:
     dropped: SeqRanges = ()
 
 
-@attrs.frozen(kw_only=True)
+@structs.frozen(kw_only=True)
 class Answer:
     """A replica's reply to an `Offer`.
 
@@ -133,7 +132,7 @@ class Answer:
     shape: Shape | None = None
 
 
-@attrs.frozen
+@structs.frozen
 class Inquiry:
     """A keeper's call to another keeper of a group, which replies with a claim.
 
@@ -147,7 +146,7 @@ class Inquiry:
     questions: tuple[Question, ...]
 
 
-@attrs.frozen(kw_only=True)
+@structs.frozen(kw_only=True)
 class SavedLedger:
     """A ledger in a keeper's store.
 

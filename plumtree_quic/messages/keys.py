@@ -9,6 +9,7 @@ from functools import cached_property
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.signed import SignatureAlgorithm
 
@@ -42,7 +43,7 @@ PUBLIC = Audience(("**",), ("\n",))
 """The audience of an unencrypted message. No grant has its equal: patterns have no line breaks."""
 
 
-@attrs.frozen
+@structs.frozen
 class Provenance:
     """The topic and audience that a private message had before it was published again."""
 
@@ -51,7 +52,7 @@ class Provenance:
     is_dead_letter: bool = False
 
 
-@attrs.frozen
+@structs.frozen
 class Grant:
     """All that a reader needs to derive a key.
 
@@ -84,7 +85,7 @@ class StoredKey:
     topics: tuple[str, ...] = ()
 
 
-@attrs.frozen
+@structs.frozen
 class KeyRequest:
     """Requests a topic key. A receiver that does not hold the key replies once it does."""
 
@@ -92,7 +93,7 @@ class KeyRequest:
     key_id: bytes
 
 
-@attrs.frozen
+@structs.frozen
 class KeyReply:
     """The reply to a KeyRequest.
 
@@ -108,7 +109,7 @@ class KeyReply:
     is_outside_audience: bool = False
 
 
-@attrs.frozen
+@structs.frozen
 class HandedKey:
     """A key in a KeyHandover. The fields are as in `StoredKey`, and the receiver derives the ID."""
 
@@ -118,21 +119,21 @@ class HandedKey:
     topics: tuple[str, ...]
 
 
-@attrs.frozen
+@structs.frozen
 class KeyHandover:
     """Passes the keys of dead letters from a reader that stops to one that remains."""
 
     keys: tuple[HandedKey, ...]
 
 
-@attrs.frozen
+@structs.frozen
 class KeysTaken:
     """The reply to a KeyHandover. It lists the keys that the receiver now holds."""
 
     key_ids: tuple[bytes, ...]
 
 
-@attrs.frozen
+@structs.frozen
 class SignedKeyRequest:
     """A member's request for a topic key, which a holder can verify without a link to it.
 
@@ -164,7 +165,7 @@ class SignedKeyRequest:
         return self.content, b""
 
 
-@attrs.frozen
+@structs.frozen
 class RelayedKeyRequest:
     """Carries a request toward the member `target`, or to all members if that is None."""
 
@@ -173,7 +174,7 @@ class RelayedKeyRequest:
     hops_left: int
 
 
-@attrs.frozen
+@structs.frozen
 class RelayedGrant:
     """The answer to a RelayedKeyRequest: a random token and the `Grant`, encrypted with HPKE."""
 
@@ -182,7 +183,7 @@ class RelayedGrant:
     ciphertext: bytes = attrs.field(repr=False)
 
 
-@attrs.frozen
+@structs.frozen
 class GrantReceipt:
     """Returns a RelayedGrant's token, which proves that the requester has decrypted the grant."""
 

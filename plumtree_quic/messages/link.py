@@ -2,8 +2,7 @@
 
 from enum import IntEnum, IntFlag
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.messages.signed import Record
 
 
@@ -41,7 +40,7 @@ class Feature(IntFlag):
     """The node understands QUEUED, WATCH, RECALL and their rejections. Since release 0.5.0."""
 
 
-@attrs.frozen
+@structs.frozen
 class Versions:
     """The wire versions that a node supports.
 
@@ -66,7 +65,7 @@ class Versions:
         return f"{lowest_version} to {self.lowest + len(self.minors) - 1}.{self.minors[-1]}"
 
 
-@attrs.frozen
+@structs.frozen
 class Hello:
     """The first frame that each side sends on a link.
 
@@ -103,7 +102,7 @@ class Hello:
         return Versions(self.major, (self.minor, *self.minors))
 
 
-@attrs.frozen
+@structs.frozen
 class Credit:
     """Flow-control credit: the total bytes that the sender has consumed on each lane.
 
@@ -114,14 +113,14 @@ class Credit:
     consumed: tuple[tuple[Lane, int], ...]
 
 
-@attrs.frozen
+@structs.frozen
 class LinkWanted:
     """Whether the sender wants the receiver as a neighbor. A link that neither wants is closed."""
 
     wanted: bool
 
 
-@attrs.frozen
+@structs.frozen
 class Goodbye:
     """Announces that the sender is about to close this link with close code `code`."""
 
@@ -129,7 +128,7 @@ class Goodbye:
     reason: str = ""
 
 
-@attrs.frozen
+@structs.frozen
 class CertificatesRequest:
     """Requests the signers' certificates for signed objects that the peer has forwarded.
 
@@ -140,7 +139,7 @@ class CertificatesRequest:
     key_ids: tuple[bytes, ...]
 
 
-@attrs.frozen
+@structs.frozen
 class Certificates:
     """The requested certificate chains, DER-encoded, leaf first.
 
@@ -150,7 +149,7 @@ class Certificates:
     chains: tuple[tuple[bytes, ...], ...]
 
 
-@attrs.frozen
+@structs.frozen
 class Undialable:
     """The sender could not reach the receiver at its advertised `address`. Since version 1.2."""
 

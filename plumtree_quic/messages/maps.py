@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.keys import Audience
 
@@ -73,7 +74,7 @@ UNKNOWN = Attribution()
 Attributions = Mapping[str, Attribution]
 
 
-@attrs.frozen
+@structs.frozen
 class Comparison:
     """Asks for the entries after the key `after` in the buckets whose hashes differ.
 
@@ -87,7 +88,7 @@ class Comparison:
     is_attributed: bool = False
 
 
-@attrs.frozen
+@structs.frozen
 class MapPage:
     """The reply to a `Comparison`.
 

@@ -1,19 +1,18 @@
 """Frames of SWIM: probes, state updates and the push-pull exchange of member tables."""
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.messages.signed import MemberState, Record, StateUpdate
 
 
-@attrs.frozen
+@structs.frozen
 class StateUpdates:
     """A batch of state updates, each of which is validated separately."""
 
     updates: tuple[StateUpdate, ...]
 
 
-@attrs.frozen
+@structs.frozen
 class BucketHashes:
     """Starts a push-pull: hashes of the sender's member table, bucketed by member key.
 
@@ -23,7 +22,7 @@ class BucketHashes:
     hashes: bytes
 
 
-@attrs.frozen
+@structs.frozen
 class MemberEntry:
     """An unsigned summary of one member, used only to decide which records to fetch."""
 
@@ -33,7 +32,7 @@ class MemberEntry:
     state: MemberState
 
 
-@attrs.frozen
+@structs.frozen
 class MemberEntries:
     """The sender's entries in `buckets`. If `wants_reply` is set, the receiver sends its own too.
 
@@ -45,14 +44,14 @@ class MemberEntries:
     wants_reply: bool
 
 
-@attrs.frozen
+@structs.frozen
 class RecordsRequest:
     """Requests the latest records and state updates of these members."""
 
     keys: tuple[MemberKey, ...]
 
 
-@attrs.frozen
+@structs.frozen
 class Records:
     """The requested records and state updates. The receiver verifies each one before use.
 
@@ -65,7 +64,7 @@ class Records:
     busy_addresses: tuple[str, ...] = ()
 
 
-@attrs.frozen
+@structs.frozen
 class Ping:
     """A SWIM probe with piggybacked `updates`.
 
@@ -77,7 +76,7 @@ class Ping:
     updates: tuple[StateUpdate, ...] = ()
 
 
-@attrs.frozen
+@structs.frozen
 class Ack:
     """The reply to a Ping. It proves that the peer was alive after the Ping was sent."""
 

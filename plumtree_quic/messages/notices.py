@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.signed import SignatureAlgorithm
 
@@ -17,7 +18,7 @@ NOTICE_HANDLER = "keeper:notice"
 NOTICES_SINCE_MINOR = 5
 
 
-@attrs.frozen(kw_only=True)
+@structs.frozen(kw_only=True)
 class Notice:
     """Either a replica's description of its group, or a keeper's record of `forget_group`.
 

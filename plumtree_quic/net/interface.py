@@ -9,9 +9,9 @@ from collections.abc import Callable, Collection, Sequence
 from random import Random
 from typing import Any, Protocol
 
-import attrs
 from cryptography import x509
 
+from plumtree_quic import structs
 from plumtree_quic.config.addresses import Address
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId
@@ -161,7 +161,7 @@ SocketFactory = Callable[[str, int, DatagramCallback], SocketProtocol]
 """Returns a socket bound to the given host and port."""
 
 
-@attrs.frozen
+@structs.frozen
 class LinkUp:
     """A peer has connected. `dialed_address` is None if the peer was the dialer."""
 
@@ -171,7 +171,7 @@ class LinkUp:
     dialed_address: tuple[str, int] | None
 
 
-@attrs.frozen
+@structs.frozen
 class LinkReplaced:
     """`link` has replaced the previous link to `peer`, which is now draining."""
 
@@ -180,7 +180,7 @@ class LinkReplaced:
     hello: Hello
 
 
-@attrs.frozen
+@structs.frozen
 class LinkDown:
     """The peer has disconnected. Frames in flight may have been lost."""
 
@@ -191,14 +191,14 @@ class LinkDown:
     by_peer: bool
 
 
-@attrs.frozen
+@structs.frozen
 class LinkUnwanted:
     """Neither side wants the link to `peer`. The driver closes it."""
 
     peer: NodeId
 
 
-@attrs.frozen
+@structs.frozen
 class DialFailed:
     """An outgoing connection attempt failed.
 
@@ -219,7 +219,7 @@ class DialFailed:
 
 
 # Not frozen, because one is created per frame and frozen classes are slow to construct.
-@attrs.define
+@structs.define
 class FrameReceived:
     """A frame arrived. Frames on the same lane arrive in the order they were sent.
 
@@ -231,7 +231,7 @@ class FrameReceived:
     message: Frame
 
 
-@attrs.frozen
+@structs.frozen
 class DatagramReceived:
     """A SWIM ping or ack arrived. Datagrams may be reordered or lost."""
 
@@ -239,7 +239,7 @@ class DatagramReceived:
     message: Ping | Ack
 
 
-@attrs.frozen
+@structs.frozen
 class Writable:
     """A blocked lane is writable again: at least half of its flow control window is free."""
 
@@ -248,7 +248,7 @@ class Writable:
     lane: Lane
 
 
-@attrs.frozen
+@structs.frozen
 class PeerActive:
     """Liveness signal: the peer acknowledged new packets. Emitted at most ten times per second."""
 
@@ -256,7 +256,7 @@ class PeerActive:
     peer: NodeId
 
 
-@attrs.frozen
+@structs.frozen
 class SecurityEvent:
     """An entry for the security log. Peer-supplied text in `fields` is escaped and truncated."""
 
@@ -278,7 +278,7 @@ Event = (
 )
 
 
-@attrs.define
+@structs.define
 class Counters:
     """Cumulative counters of one endpoint. The field names are keys of `stats()`."""
 

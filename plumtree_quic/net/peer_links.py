@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.net.interface import Counters, Event, LinkDown, LinkReplaced, LinkUp
 from plumtree_quic.net.link import CloseCode, Link, LinkState
@@ -17,7 +18,7 @@ from plumtree_quic.net.link import CloseCode, Link, LinkState
 MAX_LINKS_PER_PEER = 32
 
 
-@attrs.define
+@structs.define
 class LinkGroup:
     """The links to one peer.
 

@@ -6,6 +6,7 @@ from weakref import WeakKeyDictionary
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.observe.expiry import (
     CERTIFICATE_WARNING_FRACTION,
     ISSUER_WARNING_FRACTION,
@@ -92,7 +93,7 @@ def _certificate_expiries(credentials: Credentials) -> Iterator[Expiry]:
     yield from ca_expiries(credentials, WEEK_S)
 
 
-@attrs.define
+@structs.define
 class ExpiryWarnings:
     """Reports each certificate and CRL when it becomes overdue, and again at `REMINDERS_S`."""
 

@@ -7,8 +7,7 @@ import errno
 import os
 import socket
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.concurrency.fork import OpenResource
 from plumtree_quic.config.addresses import Address, advertised_address, join_address, parse_address
 from plumtree_quic.errors import LinkError
@@ -20,7 +19,7 @@ MAX_PORTS = 16
 """How many consecutive ports to try. This limits the processes per host that can share `listen`."""
 
 
-@attrs.define
+@structs.define
 class InstanceSlot:
     """One process's port and state directory. If `advertise` is None, the bound address is used."""
 

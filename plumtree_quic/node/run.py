@@ -9,8 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.concurrency.fork import is_disowned, setup_lock
 from plumtree_quic.concurrency.loop_thread import running_loop
 from plumtree_quic.concurrency.signals import restored_in_children
@@ -39,7 +38,7 @@ Main = Coroutine[Any, Any, object] | Callable[[], Awaitable[object]]
 """The application's main coroutine, or a function that returns it."""
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class AdminService:
     """Tracks which admin server (control socket, health probes, metrics) serves a node.
 

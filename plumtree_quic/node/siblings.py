@@ -16,6 +16,7 @@ from pathlib import Path
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.node.state_dir import (
@@ -32,7 +33,7 @@ MAX_MARKER_BYTES = 4 << 10
 _INSTANCE_DIRECTORY = re.compile(r"(worker-)?[0-9]+")
 
 
-@attrs.frozen
+@structs.frozen
 class Siblings:
     """The other directories in the state directory `root`. All methods block."""
 
@@ -106,7 +107,7 @@ def unmark(directory: Path) -> None:
     (directory / MARKER_FILE).unlink(missing_ok=True)
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class Claim:
     """An adopter's locks on a directory. Call `release` even if `acquire` has failed."""
 

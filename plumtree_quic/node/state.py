@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Literal, Protocol
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.concurrency.loop_thread import running_loop
 from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.errors import IdentityConflict, LocalProtocolError, NodeClosed
@@ -50,7 +51,7 @@ class AcceptanceWaiter(Protocol):
 
 
 # No slots, because a forked child replaces this object's class (see concurrency/fork.py).
-@attrs.define(eq=False, slots=False)
+@structs.define(eq=False, slots=False)
 class NodeState:
     """A node's state from startup (by `Lifecycle`) to shutdown (by `Shutdown`).
 

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.observe.windows import WINDOW_S
 
@@ -37,7 +38,7 @@ _REASONS = {
 }
 
 
-@attrs.frozen
+@structs.frozen
 class AccessProblem:
     """A problem with a topic, and the policy digests (b"" if unknown) when it last occurred.
 
@@ -54,7 +55,7 @@ class AccessProblem:
     other_digests: frozenset[bytes]
 
 
-@attrs.define
+@structs.define
 class _Streak:
     problem: AccessProblem
     counted_at: float

@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import MessageId
 from plumtree_quic.observe.windows import WINDOW_S
 
@@ -18,7 +19,7 @@ STUCK_WITHOUT_BACKLOG_S = 600.0
 SATURATED_S = 2.0
 
 
-@attrs.frozen
+@structs.frozen
 class CallbackIssue:
     """A callback's current problems.
 

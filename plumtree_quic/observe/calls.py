@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.observe.histogram import Histogram
 from plumtree_quic.observe.measures import LATENCY_S
 
@@ -15,7 +16,7 @@ HANDLER_REASONS = ("error", "invalid", "unanswered")
 SUBSCRIBER_REASONS = ("error", "invalid")
 
 
-@attrs.define
+@structs.define
 class CallStats:
     """The calls of one handler or subscriber, or the requests to one handler name.
 

@@ -5,8 +5,7 @@ has all its messages rejected while its links look healthy, and without this che
 would notice. To that member, everything it receives appears to be more than a minute old.
 """
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.observe.windows import RecentNodes
 
@@ -20,7 +19,7 @@ AGE_TOLERANCE_S = 2.0
 STEP_REPORT_S = 600.0
 
 
-@attrs.define
+@structs.define
 class _LateStreak:
     """A series of messages from one member that all arrived about `age_s` seconds late.
 

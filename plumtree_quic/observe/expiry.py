@@ -2,7 +2,7 @@
 
 import datetime
 
-import attrs
+from plumtree_quic import structs
 
 # Warn only in this last part of a lifetime, so that routine renewals cause no alarm. cert-manager
 # renews a certificate when a third of its lifetime remains, and SPIRE when half remains.
@@ -11,7 +11,7 @@ CERTIFICATE_WARNING_FRACTION = 1 / 4
 ISSUER_WARNING_FRACTION = 1 / 8
 
 
-@attrs.frozen(kw_only=True)
+@structs.frozen(kw_only=True)
 class Expiry:
     """The end of a certificate's or CRL's validity.
 

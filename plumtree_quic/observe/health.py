@@ -12,6 +12,7 @@ from operator import itemgetter
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.config import HealthConfig
 from plumtree_quic.ids import NodeId
 from plumtree_quic.observe.access import AccessProblem, describe_problems
@@ -67,7 +68,7 @@ class Health:
     reasons: tuple[str, ...]
 
 
-@attrs.frozen(kw_only=True)
+@structs.frozen(kw_only=True)
 class DriverSnapshot:
     """The part of a `NodeSnapshot` that the driver supplies.
 
@@ -111,7 +112,7 @@ class DriverSnapshot:
     local_health: int = 0
 
 
-@attrs.frozen(kw_only=True)
+@structs.frozen(kw_only=True)
 class NodeSnapshot(DriverSnapshot):
     """A snapshot of a running node, as input to the health and readiness rules.
 

@@ -6,8 +6,10 @@ from itertools import accumulate
 
 import attrs
 
+from plumtree_quic import structs
 
-@attrs.define(eq=False)
+
+@structs.define(eq=False)
 class Histogram:
     """A histogram with fixed buckets.
 

@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import NodeId
 
 FAILURE_WINDOW_S = 60.0
@@ -25,7 +26,7 @@ LOST_TTL_S = 1_800.0
 MAX_LISTED_MEMBERS = 5
 
 
-@attrs.frozen
+@structs.frozen
 class Partition:
     """Members that failed together and have not returned.
 

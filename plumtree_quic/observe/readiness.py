@@ -8,8 +8,7 @@ and a service whose members are all working would have no endpoints left.
 
 from collections.abc import Iterator
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.observe.health import NodeSnapshot
 
 # How long a node with no links stays unready. At startup, allow time for a group of nodes to start.
@@ -66,7 +65,7 @@ def _connectivity(snapshot: NodeSnapshot) -> Iterator[str]:
         )
 
 
-@attrs.define
+@structs.define
 class IsolationTracker:
     """Tracks how long a node has had no link to a live member.
 

@@ -15,6 +15,7 @@ from math import inf
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.signed import MemberState
 
@@ -30,7 +31,7 @@ HEARD_TTL_S = 15.0
 _ABSENT_STATES = (MemberState.DEAD, MemberState.SUSPECT)
 
 
-@attrs.define
+@structs.define
 class _Member:
     """`spare_since` is -inf unless the member is a spare, and `left_at` inf unless it has left."""
 

@@ -14,6 +14,7 @@ from itertools import takewhile
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.rates import TokenBucket
 
 WINDOW_S = 60.0
@@ -41,7 +42,7 @@ _DISTINGUISHING_FIELDS = (
 )
 
 
-@attrs.frozen
+@structs.frozen
 class AuditEvent:
     """A security event. `suppressed` counts the other events from `source` that it stands for."""
 
@@ -52,7 +53,7 @@ class AuditEvent:
     source: str = ""
 
 
-@attrs.define
+@structs.define
 class _Window:
     """One minute of one kind of event from one source. `latest` is the last suppressed event."""
 

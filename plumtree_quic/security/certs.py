@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from plumtree_quic import structs
 from plumtree_quic.errors import ConfigError, CredentialsError, Diagnostic
 from plumtree_quic.ids import NodeId
 from plumtree_quic.security.ca_directory import locked, write_files
@@ -53,7 +54,7 @@ class Issued:
     not_after: datetime.datetime
 
 
-@attrs.define
+@structs.define
 class _CrlContents:
     """What the next version of ca.crl inherits."""
 

@@ -5,8 +5,10 @@ from typing import Literal, get_args
 
 import attrs
 
+from plumtree_quic import structs
 
-@attrs.frozen(kw_only=True)
+
+@structs.frozen(kw_only=True)
 class NetworkConditions:
     """The latency, loss and bandwidth of the simulated network.
 
@@ -77,7 +79,7 @@ class Fault:
     conditions: NetworkConditions | None = None
 
 
-@attrs.frozen
+@structs.frozen
 class FaultSchedule:
     """The faults of one simulation, in chronological order. `seconds` is the schedule's length."""
 

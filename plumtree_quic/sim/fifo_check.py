@@ -10,6 +10,7 @@ from functools import partial
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.node.pubsub.fifo import HoldBackQueue, MissingRange
 from plumtree_quic.proto.effects import Deliver
@@ -27,7 +28,7 @@ _MessageId = tuple[MemberKey, int, int]
 """(origin, epoch, sequence number)."""
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class _OrderedSubscriber:
     """One ordered subscriber. `positions` holds the last (epoch, seq) released for each origin."""
 

@@ -3,12 +3,11 @@
 import heapq
 from collections.abc import Iterator, Mapping
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.sim.cluster import Cluster
 
 
-@attrs.frozen
+@structs.frozen
 class Flood:
     """The result of flooding one message without jitter or loss.
 
@@ -23,7 +22,7 @@ class Flood:
     reached: int
 
 
-@attrs.frozen
+@structs.frozen
 class Graph:
     """An overlay graph. `links[node][neighbor]` is the latency of that link, in seconds."""
 

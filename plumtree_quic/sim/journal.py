@@ -22,6 +22,7 @@ from struct import pack
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages import Frame
 from plumtree_quic.messages.broadcast import Chunk, Digest, Gossip, IHave, Repair
@@ -51,7 +52,7 @@ class Violation(AssertionError):
     """An invariant was violated."""
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class ProcessRun:
     """One run of a node's process, from start to exit.
 
@@ -71,7 +72,7 @@ class ProcessRun:
     incarnation: tuple[int, int] = (0, -1)  # (epoch, incarnation) at the last check
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class BundleStats:
     """How one bundle spread through the cluster.
 
@@ -91,7 +92,7 @@ class BundleStats:
     latencies: list[float] = attrs.field(factory=list)
 
 
-@attrs.frozen
+@structs.frozen
 class Detection:
     """Seconds from a crash until the survivors detected it, or None if they did not."""
 
@@ -100,7 +101,7 @@ class Detection:
     failed_s: float | None  # until every survivor declared it dead
 
 
-@attrs.frozen
+@structs.frozen
 class Report:
     """The results of a simulation. Deliveries are counted in messages, and time is virtual.
 

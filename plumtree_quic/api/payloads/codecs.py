@@ -10,8 +10,7 @@ import re
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.api.payloads.corruption import lost_in_json, misread
 from plumtree_quic.api.payloads.iterators import buffered, holds_iterator
 from plumtree_quic.api.payloads.json_formats import JsonFormat, format_for
@@ -34,7 +33,7 @@ class _Attempt(NamedTuple):
     is_invalid: bool = False  # whether that was a validation error
 
 
-@attrs.frozen
+@structs.frozen
 class Codec:
     """Encodes and decodes the values of one type."""
 

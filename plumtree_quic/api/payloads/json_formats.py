@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.api.payloads.aliases import dump_as_input
 from plumtree_quic.api.payloads.constraints import (
     check_msgspec_can_encode,
@@ -55,7 +56,7 @@ class LoadStep(NamedTuple):
     locate: Callable[[Exception], Iterable[object] | None]
 
 
-@attrs.frozen(kw_only=True)
+@structs.frozen(kw_only=True)
 class JsonFormat:
     """The JSON form of one type.
 

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.api.payloads.positions import Position, Slot
 from plumtree_quic.api.payloads.type_hints import (
     fields_of,
@@ -45,7 +46,7 @@ def children(value: Any) -> Iterator[tuple[object, Any]]:
             yield None, item
 
 
-@attrs.frozen(kw_only=True)
+@structs.frozen(kw_only=True)
 class Comparison:
     """Compares the values of one library.
 

@@ -7,6 +7,8 @@ from typing import Any
 
 import attrs
 
+from plumtree_quic import structs
+
 # Each latency bucket is 1% wider than the previous one, which bounds the error of the percentiles.
 _LOG_BUCKET_RATIO = math.log(1.01)
 # Repeated doubling leads to round widths, such as 50, 100 and 200 ms.
@@ -30,7 +32,7 @@ def percentile_ms(latencies: Counter[int], quantile: float, max_latency_s: float
     return 0.0
 
 
-@attrs.define
+@structs.define
 class Bin:
     """The deliveries of one interval, with the sum and the maximum of their latencies."""
 
@@ -39,7 +41,7 @@ class Bin:
     max_s: float = 0.0
 
 
-@attrs.define
+@structs.define
 class Timeline:
     """Deliveries over time. Bin N starts at N times `width_s`, which doubles as a run goes on."""
 

@@ -9,6 +9,7 @@ from typing import Any, TypedDict
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.cli.bench.latency import Timeline, latency_bucket
 from plumtree_quic.cli.bench.load import TIMESTAMP_BYTES
 from plumtree_quic.messages.signed import Bundle
@@ -26,7 +27,7 @@ class Sent(TypedDict):
     last_seq: int
 
 
-@attrs.define
+@structs.define
 class Tally:
     """One node's deliveries and their latencies. Each payload starts with the time it was due.
 

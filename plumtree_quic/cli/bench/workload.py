@@ -5,6 +5,7 @@ from typing import Any
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.cli.bench.load import TIMESTAMP_BYTES
 
 PRIVATE_TOPIC = "benchmark"
@@ -21,7 +22,7 @@ _WARMUP_MESSAGES = 4_000
 _WARMUP_REQUESTS = 400
 
 
-@attrs.frozen(kw_only=True)
+@structs.frozen(kw_only=True)
 class Workload:
     """The load of one run. Counts and rates are totals for all publishers.
 

@@ -11,6 +11,7 @@ from math import inf
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.driver.auth.admission import Admission
 from plumtree_quic.driver.auth.keys import Keys
 from plumtree_quic.driver.context import DriverContext
@@ -37,7 +38,7 @@ Position = tuple[float, float]
 """A message's (epoch, sequence number)."""
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class _OwnKey:
     """A key that this node created, for its messages from `first` to `last`.
 

@@ -2,8 +2,7 @@
 
 from collections.abc import Callable
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.driver.auth.penalties import Penalties
 from plumtree_quic.errors import Diagnostic
 from plumtree_quic.ids import NodeId
@@ -12,7 +11,7 @@ from plumtree_quic.security.pki.revocation import RevocationResult, RevocationSt
 from plumtree_quic.store.contract import StoredBundle
 
 
-@attrs.frozen
+@structs.frozen
 class StoredSignerValidator:
     """Revalidates signers on behalf of all of a node's subscriptions.
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.driver.link_stats import LinkStats
 from plumtree_quic.ids import NodeId
@@ -51,7 +52,7 @@ class _State(Enum):
     ACCEPTED = auto()
 
 
-@attrs.define
+@structs.define
 class _Closing:
     """A link that is being closed. A shed link is over the limit, and closes even if wanted."""
 

@@ -11,6 +11,7 @@ from random import Random
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.driver.auth.admission import Admission
 from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.driver.persistence import Persistence
@@ -34,7 +35,7 @@ MAX_FOREIGN_KEYS_BYTES = 4 << 20
 FOREIGN_KEY_BYTES = 256
 
 
-@attrs.frozen
+@structs.frozen
 class _Members:
     """The fetcher's view of the cluster; see `fetcher.Members`."""
 

@@ -19,6 +19,7 @@ from random import Random
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.driver.auth.admission import Admission
 from plumtree_quic.driver.auth.sealer import Sealer
 from plumtree_quic.driver.context import DriverContext
@@ -48,7 +49,7 @@ DIALS_PER_ROUND = 3
 DIAL_INTERVAL_S = 0.25
 
 
-@attrs.define
+@structs.define
 class _Exchange:
     """The IDs of the keys that were sent on one link, and of those that await its reply."""
 

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.driver.auth.admission import Admission
 from plumtree_quic.driver.auth.keys import Keys
 from plumtree_quic.driver.auth.sealer import Sealer
@@ -36,7 +37,7 @@ from plumtree_quic.security.signatures import SignatureKind
 from plumtree_quic.wire.relayed_keys import TOKEN_BYTES, build_key_request
 
 
-@attrs.frozen
+@structs.frozen
 class _Paths:
     """The router's view of the links; see `routes.Paths`."""
 

@@ -4,8 +4,7 @@ from collections.abc import Iterable
 from itertools import takewhile
 from math import inf
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.keys import KeyRef
 from plumtree_quic.messages.signed import Bundle
@@ -22,7 +21,7 @@ def _id_of(bundle: Bundle) -> _BundleId:
     return bundle.origin, bundle.epoch, bundle.first
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class WaitingBundle:
     """A bundle that lacks the keys in `missing`, and waits for them until `deadline`.
 

@@ -11,6 +11,7 @@ Credit is also withheld temporarily from a peer that exceeds its request quota (
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.driver.counters import Counters
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.link import Lane
@@ -28,7 +29,7 @@ _PeerLane = tuple[NodeId, Lane]
 _PUSH_LANES = (Lane.GOSSIP, Lane.BULK)
 
 
-@attrs.frozen
+@structs.frozen
 class _BlockedLane:
     """A full lane: when it filled up, when it was last checked, and its progress at that check."""
 

@@ -7,8 +7,7 @@ and no Version Negotiation.
 
 from enum import Enum
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.errors import WireError
 from plumtree_quic.wire.values import pull_varint
 
@@ -40,7 +39,7 @@ class DatagramType(Enum):
     RETRY = 4
 
 
-@attrs.frozen
+@structs.frozen
 class DatagramHeader:
     """The type, connection IDs and (for an Initial) token of a datagram's first packet."""
 

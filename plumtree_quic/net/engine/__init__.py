@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Protocol, cast
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.errors import LinkError
 from plumtree_quic.ids import NodeId
 
@@ -42,7 +43,7 @@ class EngineFailed(LinkError):
 # --- settings and statistics ----------------------------------------------------------------------
 
 
-@attrs.frozen(kw_only=True)
+@structs.frozen(kw_only=True)
 class EngineSettings:
     """Settings of one connection.
 
@@ -63,7 +64,7 @@ class EngineSettings:
     key_exchanges: tuple[str, ...] = ("X25519MLKEM768", "X25519", "SECP256R1")
 
 
-@attrs.frozen
+@structs.frozen
 class PathStats:
     """Statistics of a connection's network path.
 
@@ -84,7 +85,7 @@ class PathStats:
     last_ack_at: float
 
 
-@attrs.frozen
+@structs.frozen
 class StepResult:
     """The result of one step of the certificate check. `reason` is empty if it passed."""
 
@@ -93,7 +94,7 @@ class StepResult:
     reason: str = ""
 
 
-@attrs.frozen
+@structs.frozen
 class PathSettings:
     """The engine and packet sizes selected for one link.
 
@@ -121,7 +122,7 @@ def utc_now() -> datetime.datetime:
     return datetime.datetime.now(datetime.UTC)
 
 
-@attrs.frozen
+@structs.frozen
 class HandshakePolicy:
     """The requirements that the peer must meet in a handshake.
 
@@ -147,14 +148,14 @@ class HandshakePolicy:
 # --- events ---------------------------------------------------------------------------------------
 
 
-@attrs.frozen(eq=False)
+@structs.frozen(eq=False)
 class HandshakeCompleted:
     """The peer is authenticated. `engine` handles the connection from now on."""
 
     engine: "Engine"
 
 
-@attrs.define
+@structs.define
 class StreamDataReceived:
     """In-order data arrived on a stream. `end_stream` is the FIN bit."""
 
@@ -163,7 +164,7 @@ class StreamDataReceived:
     stream_id: int
 
 
-@attrs.frozen
+@structs.frozen
 class StreamReset:
     """The peer sent RESET_STREAM or STOP_SENDING."""
 
@@ -171,21 +172,21 @@ class StreamReset:
     stream_id: int
 
 
-@attrs.frozen
+@structs.frozen
 class DatagramFrameReceived:
     """A DATAGRAM frame arrived. Datagrams may be reordered."""
 
     data: bytes
 
 
-@attrs.frozen
+@structs.frozen
 class PingAcknowledged:
     """The peer acknowledged the PING or MTU probe with this `uid`."""
 
     uid: int
 
 
-@attrs.frozen
+@structs.frozen
 class ConnectionTerminated:
     """The connection ended. `reason_phrase` is sanitized, even if it came from the peer."""
 
@@ -360,7 +361,7 @@ class Engine(Protocol):
         """
 
 
-@attrs.frozen(kw_only=True)
+@structs.frozen(kw_only=True)
 class PeerLimits:
     """The limits from the peer's transport parameters (RFC 9000, section 18.2); None if unset."""
 
@@ -373,7 +374,7 @@ class PeerLimits:
     max_connection_ids: int
 
 
-@attrs.frozen(kw_only=True, eq=False)
+@structs.frozen(kw_only=True, eq=False)
 class Handover:
     """The state that a completed handshake passes to the engine that takes over.
 

@@ -1,7 +1,6 @@
 """Selects the packet engine for a node and each of its connections."""
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.net.engine import ENGINES, HANDSHAKE_PACKET_BYTES, PathSettings, engine_module
@@ -14,7 +13,7 @@ BLACK_HOLE_TTL_S = 3_600.0
 MAX_BLACK_HOLED_PEERS = 1_024
 
 
-@attrs.frozen
+@structs.frozen
 class EngineChoice:
     """The engine that a node uses, with a short reason for the choice."""
 

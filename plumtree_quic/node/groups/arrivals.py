@@ -3,8 +3,7 @@
 import time
 from collections.abc import Callable, Sequence
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.driver.streams import Streams
 from plumtree_quic.messages.groups import Process
@@ -12,7 +11,7 @@ from plumtree_quic.messages.signed import MemberState, Range
 from plumtree_quic.proto.groups.members import InTransit
 
 
-@attrs.frozen
+@structs.frozen
 class GroupArrivals:
     """Implements `Arrivals`. For `awaits_chunks`, see `Delivery`."""
 

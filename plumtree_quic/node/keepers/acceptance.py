@@ -5,8 +5,7 @@ import contextlib
 import time
 from collections.abc import Callable, Sequence
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.config.patterns import compile_patterns
 from plumtree_quic.driver.streams import Streams
 from plumtree_quic.ids import NodeId
@@ -25,7 +24,7 @@ FINAL_REASONS = (DROPPED, EXPIRED)
 _Messages = tuple[Process, int, int]  # a stream, and the first and last number
 
 
-@attrs.frozen
+@structs.frozen
 class Acceptance:
     """`check_running` raises once the node has stopped."""
 

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 import attrs
 
-from plumtree_quic import wire
+from plumtree_quic import structs, wire
 from plumtree_quic.concurrency.fork import OpenResource, register_fork_hook, setup_lock
 from plumtree_quic.concurrency.threads import finish_in_thread, in_thread, wait_shielded
 from plumtree_quic.config import StorageConfig
@@ -48,7 +48,7 @@ POLL_INTERVAL_S = 0.05
 STOP_TIMEOUT_S = 5.0
 
 
-@attrs.define
+@structs.define
 class _Orphan:
     """A marked directory that no instance uses.
 

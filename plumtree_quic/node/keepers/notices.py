@@ -16,6 +16,7 @@ from typing import cast
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.driver.clocks import wall_ms
 from plumtree_quic.driver.driver import Driver
@@ -51,7 +52,7 @@ _GROUP_PREFIX = "group:"
 _VALUE_PREFIX = "notice "
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class _Peer:
     """`known` has the digests that were sent or received on a link."""
 

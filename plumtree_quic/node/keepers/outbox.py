@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
@@ -49,7 +50,7 @@ ReadPage = Callable[[Callable[[Callable[[Page], None]], None]], Awaitable[Sequen
 """Runs a read from the store until it succeeds."""
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class _Stream:
     """The rows of one stream. The keys of the dictionaries are their first sequence numbers."""
 

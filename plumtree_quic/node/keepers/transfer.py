@@ -11,6 +11,7 @@ from functools import partial
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.errors import StoreError
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keepers import Declaration
@@ -330,7 +331,7 @@ class Transfer:
             await asyncio.sleep(0)
 
 
-@attrs.define
+@structs.define
 class _Usage:
     """What a batch adds to the outbox. `count` is that of its undeclared messages."""
 

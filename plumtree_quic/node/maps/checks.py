@@ -3,8 +3,7 @@
 import time
 from collections.abc import Callable
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.api.message import Message
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.keys import PUBLIC
@@ -16,7 +15,7 @@ from plumtree_quic.security.private.release import release_refusal
 from plumtree_quic.wire.maps import change_headers
 
 
-@attrs.frozen
+@structs.frozen
 class EntryChecks:
     """The checks of a broadcast, for entries. `validate` is the delegate's check, if it has one."""
 

@@ -17,7 +17,7 @@ from typing import Protocol
 
 import attrs
 
-from plumtree_quic import wire
+from plumtree_quic import structs, wire
 from plumtree_quic.api.message import Message, with_ack
 from plumtree_quic.driver.auth.stored_signers import StoredSignerValidator
 from plumtree_quic.ids import MemberKey, NodeId
@@ -43,7 +43,7 @@ def _weak_ref(subscription: AnySubscription) -> weakref.ref[AnySubscription]:
     return weakref.ref(subscription)
 
 
-@attrs.frozen
+@structs.frozen
 class Cursor:
     """Where a subscription starts in the store, and which messages it skips.
 

@@ -6,14 +6,14 @@ from collections.abc import Sequence
 
 import attrs
 
-from plumtree_quic import wire
+from plumtree_quic import structs, wire
 from plumtree_quic.driver.publish.publisher import Publisher
 from plumtree_quic.messages.keys import Provenance
 from plumtree_quic.node.pubsub.receipt import Receipt, make_receipt, update_epoch
 from plumtree_quic.node.state import NodeState
 
 
-@attrs.frozen
+@structs.frozen
 class _BufferedBroadcast:
     payloads: Sequence[bytes]
     topic: str

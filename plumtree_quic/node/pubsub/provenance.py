@@ -12,7 +12,7 @@ from itertools import zip_longest
 
 import attrs
 
-from plumtree_quic import wire
+from plumtree_quic import structs, wire
 from plumtree_quic.api.dead_letters import (
     ID_HEADER,
     MAX_ID_BYTES,
@@ -47,7 +47,7 @@ def check_dead_letter(policy: Policy, source: str, target: str, error: type[Exce
         )
 
 
-@attrs.frozen
+@structs.frozen
 class ProvenanceLog:
     """Remembers the audiences of the messages that this node has delivered."""
 

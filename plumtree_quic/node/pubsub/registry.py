@@ -11,8 +11,7 @@ from collections import Counter, deque
 from collections.abc import Container, Iterator, Mapping, Sequence
 from itertools import chain
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.config.patterns import (
     MAX_GUEST_SEGMENTS,
@@ -31,7 +30,7 @@ from plumtree_quic.observe.application import SubscriberStats
 from plumtree_quic.store.names import split_key
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class _Entry:
     """One open subscription.
 

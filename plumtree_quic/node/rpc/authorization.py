@@ -6,8 +6,7 @@ handler, and a server never runs a handler for a member that may not call that h
 
 from collections.abc import Callable, Iterable
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.errors import NotAllowed
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.direct import RejectReason
@@ -20,7 +19,7 @@ DELEGATE = ""
 """The handler name that the policy uses for `Node.send` and for `Delegate.on_request`."""
 
 
-@attrs.frozen
+@structs.frozen
 class Authorization:
     """A node's RPC authorization checks, under the policy that `reloader` currently holds."""
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import attrs
 
-from plumtree_quic import wire
+from plumtree_quic import structs, wire
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.direct import MAX_BUILTIN_BYTES, Direct, DirectKind, RejectReason
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from plumtree_quic.node.rpc.transport import RpcTransport
 
 
-@attrs.frozen
+@structs.frozen
 class Builtin:
     """A built-in handler.
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import attrs
 
-from plumtree_quic import wire
+from plumtree_quic import structs, wire
 from plumtree_quic.api.failures import Failures
 from plumtree_quic.concurrency.expiry import ExpiryTimer
 from plumtree_quic.concurrency.stepping import Stepper
@@ -72,7 +72,7 @@ class _RequestDraft(Draft, Request):
     __slots__ = ()
 
 
-@attrs.define
+@structs.define
 class _Counters:
     requests_answered: int = 0
     requests_refused: int = 0

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.concurrency.threads import DaemonThreadPool
 from plumtree_quic.concurrency.user_code import (
     CallOutcome,
@@ -74,7 +75,7 @@ class Request:
         return 0.0 if self._asker.is_gone else max(0.0, self.deadline - time.monotonic())
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class Handler:
     """A registered handler function and its requests.
 
@@ -148,7 +149,7 @@ class Handler:
         )
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class Job:
     """One request, from its arrival until its response is sent.
 

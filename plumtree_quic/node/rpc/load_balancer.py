@@ -20,6 +20,7 @@ from weakref import WeakValueDictionary
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import NodeId
 
 # Latency estimates decay with this half-life, so that a member that was slow is tried again.
@@ -55,7 +56,7 @@ QUEUING_S = 0.000_2
 STREAM_GAP_S = 0.01
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class HandlerLoad:
     """Load statistics for one handler, shared by all members that serve it.
 
@@ -72,7 +73,7 @@ class HandlerLoad:
     changed_at: float = 0.0
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class MemberLoad:
     """Load statistics for one handler on one member. Times are monotonic seconds.
 

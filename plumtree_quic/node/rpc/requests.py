@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import attrs
 
-from plumtree_quic import wire
+from plumtree_quic import structs, wire
 from plumtree_quic.config.arguments import (
     NegativeTimeout,
     check_bytes,
@@ -61,7 +61,7 @@ _REPLY = DirectKind.REPLY
 _CALLS_SINCE = MIN_VERSION[_CALL]
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class OutgoingRequest:
     """A validated request, with its headers and trace context already encoded.
 

@@ -21,6 +21,7 @@ from random import Random
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.direct import Direct, DirectKind
@@ -38,7 +39,7 @@ AVOID_S = 1.0
 RESEND_S = 0.001
 
 
-@attrs.frozen
+@structs.frozen
 class _QueuedCall:
     """Where a request was queued, and when. It may have started since."""
 
@@ -47,7 +48,7 @@ class _QueuedCall:
     since: float
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class _Backlog:
     """The queued requests for one handler, oldest first, and the tasks that watch its members."""
 

@@ -16,6 +16,8 @@ from math import inf
 
 import attrs
 
+from plumtree_quic import structs
+
 # Enough for a 90th percentile, and few enough to follow a handler that has become slower.
 SAMPLES = 32
 # A call that is canceled at its deadline shows only a lower bound of its duration. With this much
@@ -34,7 +36,7 @@ def longest_wait_s(timeout_s: float, rtt_s: float, call_s: float = 0.0) -> float
     return max((1 - MARGIN_SHARE) * timeout_s - rtt_s - call_s, GRACE_SHARE * timeout_s)
 
 
-@attrs.frozen
+@structs.frozen
 class Estimate:
     """How long a handler's next call will take, and after how long its callers cancel."""
 

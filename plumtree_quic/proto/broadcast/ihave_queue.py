@@ -10,6 +10,7 @@ from random import Random
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.messages.broadcast import Announcement
 from plumtree_quic.proto.broadcast.missing import StreamKey
 
@@ -23,7 +24,7 @@ _FIRST = attrgetter("first")
 _QUEUED_AT = attrgetter("queued_at")
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class PendingIHave:
     """A range of messages with hop count `hop`, to announce on the links in the bitmask `mask`.
 

@@ -7,8 +7,7 @@ gossip lane for normal messages, and the bulk lane for chunks of large ones.
 from collections.abc import Sequence
 from math import inf
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.link import Lane
@@ -16,7 +15,7 @@ from plumtree_quic.proto.broadcast.missing import StreamKey
 from plumtree_quic.rates import TokenBucket
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class TreeLink:
     """A link to a neighbor, as seen by Plumtree.
 

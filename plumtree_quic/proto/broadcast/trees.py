@@ -12,6 +12,7 @@ from random import Random
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.broadcast import Announcement, Prune
@@ -32,7 +33,7 @@ PARENT_STREAK = 3
 LEAD_RTT_FRACTION = 1 / 8
 
 
-@attrs.frozen
+@structs.frozen
 class TreeSnapshot:
     """A snapshot of this node's position in one origin's tree.
 

@@ -17,6 +17,7 @@ from math import inf
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.proto.effects import CaughtUp, Effect, MemberLagging
@@ -40,7 +41,7 @@ MIN_BYTES_PER_S = 16_000
 _LANES = (Lane.GOSSIP, Lane.BULK)
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class FlowQuery:
     """A coverage query for the sequence range `span`, together with the replies received so far.
 
@@ -76,7 +77,7 @@ class FlowQuery:
         return self.controller.on_query_finished(self, now)
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class _LaneState:
     """Query state for one lane's window.
 

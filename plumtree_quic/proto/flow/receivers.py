@@ -14,8 +14,7 @@ Lagging members are probed separately, and are reinstated after confirming sever
 from collections.abc import Callable, Iterable
 from math import inf
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.proto.flow.coverage import KEY_PREFIX_BYTES
 
@@ -38,7 +37,7 @@ MIN_PROBES = 3
 MAX_PROBES = 48
 
 
-@attrs.frozen
+@structs.frozen
 class LiveMember:
     """A remote member whose SWIM state is alive or suspect. `epoch` changes when it restarts."""
 
@@ -49,7 +48,7 @@ class LiveMember:
     is_suspect: bool
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class _Receiver:
     """Flow control state for one member. `slow_since` is when it became an outlier, or inf."""
 

@@ -9,8 +9,7 @@ most doubles per confirmation, because the capacity of a new path is unknown.
 from collections import deque
 from math import inf
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.proto.broadcast.cache import ENTRY_OVERHEAD_BYTES
 
 # The initial window is what a new QUIC connection can carry in one second if it sends one initial
@@ -34,7 +33,7 @@ WINDOW_S = 1.0
 MAX_FLOW_QUERY_MESSAGES = 1 << 20
 
 
-@attrs.frozen
+@structs.frozen
 class SentRange:
     """The sequence range of consecutive bundles, and when the last one was sent."""
 
@@ -43,7 +42,7 @@ class SentRange:
     sent_at: float
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class _SentBundle:
     first: int
     last: int

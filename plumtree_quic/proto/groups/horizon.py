@@ -10,6 +10,7 @@ from math import inf
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.messages.groups import Positions, Process
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.groups.members import Arrivals, IsKept
@@ -18,7 +19,7 @@ TIMEOUT_S = 5.0
 POLL_INTERVAL_S = 0.05
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class Horizon:
     """One peer's horizon. Call `update` periodically while anything is `awaited`.
 

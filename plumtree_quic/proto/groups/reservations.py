@@ -13,6 +13,7 @@ from operator import attrgetter
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.messages.groups import Positions, Process
 from plumtree_quic.proto.groups.backlog import Entry
@@ -21,7 +22,7 @@ from plumtree_quic.proto.groups.backlog import Entry
 MAX_RESERVATION_S = 5.0
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class _Reservation:
     """One publisher's waiting messages, the last of them, and the earliest `sent_at` by key."""
 

@@ -23,6 +23,7 @@ from math import inf
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import MarkRanges, Positions, Process
@@ -64,7 +65,7 @@ RESULT_MEMORY_S = 300.0
 DROPPED = "a replica has dropped it"
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class _Session:
     """What the keeper knows about one live replica.
 
@@ -106,7 +107,7 @@ class _Session:
         return next(spans, (last + 1, 0))[0]
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class _Visit:
     """The exchange with the current target.
 

@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.keepers import Shape
 from plumtree_quic.messages.notices import Notice
@@ -49,7 +50,7 @@ class LiveReplica(NamedTuple):
     signs_notices: bool
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class _Entry:
     notice: Notice
     settled_at: int

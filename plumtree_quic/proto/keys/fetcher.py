@@ -19,6 +19,7 @@ from typing import Protocol
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.keys import KeyRef, KeyRequest
 from plumtree_quic.proto.effects import AskThroughRelays, DialMember, Effect, Send
@@ -64,7 +65,7 @@ class Members(Protocol):
         """Return the digest of the member's policy, or b"" if it is unknown."""
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class _Fetch:
     """One wanted key.
 

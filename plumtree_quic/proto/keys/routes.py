@@ -16,6 +16,7 @@ from typing import Protocol
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.keys import GrantReceipt, RelayedGrant, RelayedKeyRequest
 from plumtree_quic.proto.effects import Send
@@ -47,7 +48,7 @@ class Paths(Protocol):
         """Return the peer that pushes an origin's broadcasts to this node."""
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class _Route:
     """One request's path through this node. `source` is None for this node's own requests."""
 

@@ -14,6 +14,7 @@ from random import Random
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import NodeId
 
 MIN_PAUSE_S = 0.25
@@ -31,7 +32,7 @@ DIVERGED_S = 60.0
 MAX_DIFFERENCES = 256
 
 
-@attrs.frozen
+@structs.frozen
 class Copies:
     """The other live members with a copy. `writers` are oldest first."""
 

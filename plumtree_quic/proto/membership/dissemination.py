@@ -12,8 +12,7 @@ contains the update but no record.
 import math
 from collections.abc import Callable, Iterable
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.membership import Records, StateUpdates
 from plumtree_quic.messages.signed import MemberState, StateUpdate
@@ -136,7 +135,7 @@ def retransmit_limit(member_count: int) -> int:
     return RETRANSMIT_MULT * math.ceil(math.log2(member_count + 1))
 
 
-@attrs.define
+@structs.define
 class _PiggybackEntry:
     update: StateUpdate
     transmits: int = 0

@@ -10,10 +10,11 @@ from bisect import bisect_left, insort
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import MemberKey, NodeId
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class _Identity:
     """One identity's instances. `live` is sorted by (start time, key), `departed` by departure."""
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.broadcast import BUCKETS, HASH_BYTES
 from plumtree_quic.messages.membership import MemberEntry
@@ -35,7 +36,7 @@ _DEAD = MemberState.DEAD
 _LEFT = MemberState.LEFT
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class MemberInfo:
     """What this node knows about one member. Only `MemberTable` changes rank, record and state.
 

@@ -8,6 +8,7 @@ from math import inf
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.signed import Record
 
@@ -15,7 +16,7 @@ from plumtree_quic.messages.signed import Record
 RETURN_WINDOW_S = 3_600.0
 
 
-@attrs.define
+@structs.define
 class OlderMembers:
     """Tracks the members whose wire version is below 1.`minor`."""
 

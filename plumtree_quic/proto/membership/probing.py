@@ -13,6 +13,7 @@ A member also counts as unresponsive if an expected link to it is missing for th
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.membership import Ack, Ping
 from plumtree_quic.messages.signed import MemberState
@@ -42,7 +43,7 @@ RECONNECT_TIMEOUT_INTERVALS = 3
 ISOLATED_INTERVALS = 2
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class ProbeState:
     """The probe state of one link.
 

@@ -10,6 +10,7 @@ from math import inf
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.broadcast import HASH_BYTES
 from plumtree_quic.messages.membership import BucketHashes, MemberEntries, MemberEntry, Records
@@ -44,7 +45,7 @@ _DEAD = MemberState.DEAD
 _LEFT = MemberState.LEFT
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class _Exchange:
     """The push-pull state of one link.
 

@@ -11,6 +11,7 @@ from math import inf
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.membership import RecordsRequest
 from plumtree_quic.messages.signed import MemberState
@@ -41,7 +42,7 @@ _ANY_RECORD: _Rank = (0, 0)
 _ALWAYS_REQUEST: _Rank = (inf, inf)
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class _Source:
     """The requests to one peer.
 

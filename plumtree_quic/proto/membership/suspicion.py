@@ -11,8 +11,7 @@ from collections import Counter
 from collections.abc import Iterable
 from math import inf
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.ids import MemberKey, NodeId
 
 VOTES_EXPECTED = 3
@@ -63,7 +62,7 @@ def suspicion_timeout_s(min_s: float, votes: int, member_count: int, multiplier:
     return max_s - (max_s - min_s) * fraction
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class Suspicion:
     """The timer for one suspected member.
 
@@ -129,7 +128,7 @@ class ReportDelay:
             del self._delays[key]
 
 
-@attrs.define
+@structs.define
 class _Backoff:
     """A backoff of `wait_s` seconds that ends at `until`."""
 

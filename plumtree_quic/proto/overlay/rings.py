@@ -17,6 +17,7 @@ from collections.abc import Iterator, Sequence
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.proto.membership.directory import (
     Directory,
@@ -38,7 +39,7 @@ _Slot = tuple[NodeId, ...]
 """A neighbor slot's candidates, nearest first. All but the last are unreachable or suspect."""
 
 
-@attrs.define
+@structs.define
 class _Ring:
     """One ring, and the neighbor slots found by the last walk outward from this node.
 

@@ -26,10 +26,10 @@ import functools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-import attrs
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from plumtree_quic import structs
 from plumtree_quic.security.pki.cert_path import MAX_PATH_INTERMEDIATES
 from plumtree_quic.security.pki.issuers import IssuerIndex, ca_id
 
@@ -40,7 +40,7 @@ Severity = Callable[[Certificates], int]
 """Returns 0 or False if revocation accepts a path. The higher, the more final the rejection."""
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class CertPath:
     """Certificates that are linked by their signatures, from a leaf to the topmost trusted CA.
 
@@ -109,7 +109,7 @@ class _Rank(NamedTuple):
         return self >= other and (is_current or other.has_begun)
 
 
-@attrs.frozen
+@structs.frozen
 class Choice:
     """The result of `choose_path`.
 

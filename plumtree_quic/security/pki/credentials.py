@@ -18,6 +18,7 @@ import attrs
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
+from plumtree_quic import structs
 from plumtree_quic.concurrency.paths import absolute_path
 from plumtree_quic.config import Settings
 from plumtree_quic.config.arguments import (
@@ -72,7 +73,7 @@ class OversizedChain(Diagnostic):
     """A warning that the chain may not fit in a signed membership record."""
 
 
-@attrs.frozen(kw_only=True, eq=False)
+@structs.frozen(kw_only=True, eq=False)
 class Credentials:
     """An immutable snapshot of the node's identity and trust anchors, replaced on rotation."""
 
@@ -110,7 +111,7 @@ CredentialsValidator = Callable[[Credentials], None]
 """An extra check of new credentials. Raises ConfigError if the node cannot use them."""
 
 
-@attrs.frozen
+@structs.frozen
 class _FileContents:
     """The raw contents of the certificate, key and CA files, and the parsed CRLs."""
 

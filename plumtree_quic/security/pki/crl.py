@@ -13,6 +13,7 @@ import attrs
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
+from plumtree_quic import structs
 from plumtree_quic.config.textfiles import PIPE_TIMEOUT_S, read_bytes
 from plumtree_quic.errors import CredentialsError
 from plumtree_quic.security.pki.diagnostics import extension_of, is_ca
@@ -173,7 +174,7 @@ class CaIndex:
         return [ca for index_key in index_keys for ca in self._cas.get(index_key, ())]
 
 
-@attrs.frozen(eq=False)
+@structs.frozen(eq=False)
 class CrlFile:
     """A file of CRLs in PEM or DER format.
 

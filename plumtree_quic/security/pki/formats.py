@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.hazmat.primitives.serialization import pkcs12
 from cryptography.utils import CryptographyDeprecationWarning
 
+from plumtree_quic import structs
 from plumtree_quic.errors import CredentialsError, escape
 
 # The exceptions that `cryptography` raises for malformed input. Not all derive from ValueError.
@@ -67,7 +68,7 @@ _WRONG_FILE_HINTS = {
 }
 
 
-@attrs.frozen
+@structs.frozen
 class _Block:
     """A PEM block, or an entire non-PEM file.
 
@@ -88,7 +89,7 @@ class _Block:
 _TRUNCATED_ERROR = "it has no END line"
 
 
-@attrs.frozen
+@structs.frozen
 class ParsedCertificates:
     """The certificates in a file, with an error message for each one that cannot be parsed."""
 

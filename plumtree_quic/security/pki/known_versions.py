@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 import attrs
 from cryptography import x509
 
+from plumtree_quic import structs
 from plumtree_quic.security.pki.ca_versions import Certificates, CertPath
 from plumtree_quic.security.pki.issuers import CaId, ca_id
 
@@ -19,7 +20,7 @@ MAX_VERSIONS_PER_CA = 4
 MAX_VERSIONS_PER_LEAF = 8
 
 
-@attrs.frozen
+@structs.frozen
 class _Issuers:
     """What was above a version on its path: the intermediates, and all CAs, nearest first."""
 
@@ -27,7 +28,7 @@ class _Issuers:
     ids: tuple[CaId, ...]
 
 
-@attrs.define
+@structs.define
 class KnownVersions:
     """A bounded collection of CA certificates. It confers no trust: each path is validated.
 

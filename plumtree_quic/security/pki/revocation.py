@@ -24,6 +24,7 @@ from itertools import chain, pairwise, zip_longest
 import attrs
 from cryptography import x509
 
+from plumtree_quic import structs
 from plumtree_quic.security.pki.ca_versions import Certificates, Severity, complete_path
 from plumtree_quic.security.pki.crl import CaIndex, Crl, CrlFile, format_name
 from plumtree_quic.security.pki.identity import path_problem
@@ -44,7 +45,7 @@ class RevocationStatus(Enum):
     """A CRL signed by its issuer lists it, even if that CRL is stale."""
 
 
-@attrs.frozen
+@structs.frozen
 class RevocationResult:
     """The revocation status of a chain. Unless it is GOOD, `reason` reads "problem; how to fix"."""
 
@@ -58,7 +59,7 @@ class RevocationResult:
         return 2 if self.status is RevocationStatus.REVOKED else int(self.is_rejected)
 
 
-@attrs.frozen
+@structs.frozen
 class Revocation:
     """The CRLs in use.
 

@@ -5,15 +5,15 @@ An import contract lets only `node.pubsub.encryption` use it, which applies the 
 
 import contextlib
 
-import attrs
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from plumtree_quic import structs
 from plumtree_quic.errors import WireError
 from plumtree_quic.security.private.keyring import NONCE_BYTES, TopicKey
 
 
-@attrs.frozen
+@structs.frozen
 class DecryptionKey:
     """Implements `wire.Decipher`."""
 

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.messages.keys import Audience, KeyRef
 from plumtree_quic.security.private.keyring import Keyring, TopicKey
 
@@ -19,7 +20,7 @@ MAX_BYTES_PER_AUDIENCE = 16 << 20
 MAX_BYTES = 64 << 20
 
 
-@attrs.define
+@structs.define
 class _Entry:
     key: TopicKey
     used_until_ms: int

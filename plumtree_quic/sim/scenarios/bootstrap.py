@@ -5,8 +5,7 @@ join link is a temporary connection from a new node (a joiner) to a seed. An ove
 long-lived connection that carries broadcasts.
 """
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.proto.effects import MemberFailed, MemberSuspected
@@ -19,7 +18,7 @@ SETTLE_S = 10.0
 """How long to keep running after convergence, so that surplus links close and suspicions appear."""
 
 
-@attrs.frozen(kw_only=True)
+@structs.frozen(kw_only=True)
 class BootstrapResult:
     """The result of `bootstrap`.
 

@@ -11,6 +11,7 @@ from statistics import median
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.config.sources import make_preset
 from plumtree_quic.proto.core import MAX_JOINERS
@@ -62,7 +63,7 @@ _JSON_KEY_BY_LABEL = {
 }
 
 
-@attrs.frozen
+@structs.frozen
 class Metric:
     """A measured value. `bound`, if set, is its maximum, or its minimum if `at_least` is true."""
 
@@ -86,7 +87,7 @@ class Metric:
         return self.value >= self.bound if self.at_least else self.value <= self.bound
 
 
-@attrs.define
+@structs.define
 class ScenarioResult:
     """The result of a scenario.
 
@@ -105,7 +106,7 @@ class ScenarioResult:
         return not self.violation and all(metric.passed for metric in self.metrics)
 
 
-@attrs.define
+@structs.define
 class ScenarioRun:
     """The parameters and state of one scenario run.
 
@@ -440,7 +441,7 @@ def _detection_result(stats: detection.DetectionStats) -> ScenarioResult:
     return ScenarioResult(metrics)
 
 
-@attrs.frozen
+@structs.frozen
 class Scenario:
     """A scenario with its default and minimum cluster size and a one-line description."""
 

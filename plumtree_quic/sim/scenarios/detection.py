@@ -12,6 +12,7 @@ from random import Random
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import MemberKey, member_key
 from plumtree_quic.proto.effects import Effect, MemberFailed, MemberSuspected
@@ -42,7 +43,7 @@ DETECTION_TIMEOUT_S = 120.0
 SETTLE_S = 5.0
 
 
-@attrs.frozen
+@structs.frozen
 class DetectionStats:
     """The result of a simulation in which no node crashed.
 
@@ -64,7 +65,7 @@ class DetectionStats:
     max_health_multiplier: int
 
 
-@attrs.frozen
+@structs.frozen
 class CrashTimes:
     """The detection latency of each crash, in seconds since the crash.
 

@@ -11,6 +11,7 @@ from random import Random
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.config import PRESETS, PlumtreeConfig, SyncConfig
 from plumtree_quic.config.sources import make_preset
 from plumtree_quic.sim.cluster import Cluster
@@ -29,7 +30,7 @@ LARGE_FRACTIONS = (0.0, 0.0, 0.02)
 LARGE_BYTES = (33_000, 300_000)  # the size range of a large message
 
 
-@attrs.frozen
+@structs.frozen
 class RunResult:
     """The result of one simulation.
 

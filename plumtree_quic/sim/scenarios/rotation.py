@@ -2,8 +2,7 @@
 
 from math import inf
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.proto.core import UNWANTED_LINK_S
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.sim.cluster import Cluster
@@ -21,7 +20,7 @@ allow = [
 TIMEOUT_S = 10.0
 
 
-@attrs.frozen
+@structs.frozen
 class RotationResult:
     """The result of `rotate_key`. `outsiders` counts the other nodes that hold any key."""
 

@@ -6,8 +6,7 @@ Ideally, one copy of each message enters each zone. The node that receives it is
 from collections.abc import Callable
 from random import Random
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.sim.cluster import Cluster
@@ -23,7 +22,7 @@ SETTLE_S = 20.0
 """The time for all nodes to detect the crashes and replace their links."""
 
 
-@attrs.frozen
+@structs.frozen
 class CrossZoneResult:
     """The result of `measure_crossings`.
 

@@ -10,12 +10,12 @@ from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-import attrs
 from aioquic import tls
 from aioquic.quic.packet import QuicPacketType
 from aioquic.quic.packet_builder import QuicDeliveryState
 from aioquic.quic.recovery import K_GRANULARITY, K_PACKET_THRESHOLD, QuicPacketRecovery
 
+from plumtree_quic import structs
 from plumtree_quic.net.engine import HANDSHAKE_PACKET_BYTES
 from plumtree_quic.net.engine.aioquic.congestion import LossTolerantCongestionControl
 
@@ -33,7 +33,7 @@ MAX_RECENT_LOSSES = 32
 _ACKED = QuicDeliveryState.ACKED
 
 
-@attrs.define(eq=False, weakref_slot=False)
+@structs.define(eq=False, weakref_slot=False)
 class SentPacket:
     """A lightweight QuicSentPacket, for 1-RTT packets that we build ourselves (the fast path).
 

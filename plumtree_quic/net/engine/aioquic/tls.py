@@ -11,7 +11,6 @@ import hmac
 from collections.abc import Sequence
 from typing import NoReturn, cast
 
-import attrs
 from aioquic import tls
 from aioquic.buffer import Buffer
 from aioquic.quic.connection import QuicConnectionError
@@ -19,6 +18,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from plumtree_quic import structs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.net.engine import HandshakePolicy, StepResult
 from plumtree_quic.security.pki.identity import (
@@ -321,7 +321,7 @@ class MutualTlsContext(tls.Context):
         return next((step for step in Step if step > highest), Step.FINISHED)
 
 
-@attrs.frozen
+@structs.frozen
 class TlsSummary:
     """The peer information that is retained after a connection is released."""
 

@@ -13,10 +13,11 @@ from math import inf
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.ids import NodeId
 
 
-@attrs.frozen
+@structs.frozen
 class _Outage:
     """A stopped peer's outage. The peer had received all messages up to time `synced_until`.
 
@@ -29,7 +30,7 @@ class _Outage:
     was_behind: bool = False
 
 
-@attrs.define
+@structs.define
 class _Lapse:
     """Until `end`, a peer may lack messages received since `start`. Noticed at `noticed_at`.
 

@@ -6,8 +6,7 @@ node for the message's bucket. Acknowledgments and other activity show only that
 
 from collections.abc import Collection, Iterable
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.broadcast import HASH_BYTES, DigestEntry
 from plumtree_quic.proto.broadcast.missing import StreamKey
@@ -16,7 +15,7 @@ from plumtree_quic.proto.broadcast.missing import StreamKey
 CONFIRM_INTERVAL_S = 1.5
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class Confirmation:
     """The messages that this node cached by `started_at`, and that a peer has yet to confirm.
 

@@ -9,8 +9,7 @@ import hashlib
 from collections.abc import Iterator, Mapping
 from typing import Protocol, cast
 
-import attrs
-
+from plumtree_quic import structs
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.broadcast import BUCKETS, HASH_BYTES
 from plumtree_quic.proto.broadcast.missing import StreamKey
@@ -35,7 +34,7 @@ class _Stream(Protocol):
     def origin(self) -> _Origin: ...
 
 
-@attrs.define
+@structs.define
 class _Hashes:
     """Cached hashes for one cutoff: per bucket, and concatenated."""
 

@@ -22,6 +22,7 @@ from math import inf
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
@@ -87,7 +88,7 @@ PullRequest = tuple[StreamKey, Range, float]
 """A range to request: (stream, range, arrival time of its digest entry)."""
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class _Backoff:
     """Exponential backoff after consecutive failed requests."""
 
@@ -113,7 +114,7 @@ class _Backoff:
         self.retry_at = -inf
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class _EntryState:
     """Past requests for one stream on one link. `gone` lists what the peer no longer holds."""
 
@@ -122,7 +123,7 @@ class _EntryState:
     unverified_at: float = -inf
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class _PullLink:
     """Pull state for one link.
 
@@ -169,7 +170,7 @@ class _PullLink:
             self.round_ids = 0
 
 
-@attrs.define(eq=False)
+@structs.define(eq=False)
 class PullPacer:
     """Paces requests by the measured cost of processing a page.
 
