@@ -9,6 +9,7 @@ import dis
 import inspect
 import pkgutil
 from collections.abc import Mapping
+from types import CodeType
 
 from plumtree_quic.errors import ConfigError
 
@@ -150,8 +151,23 @@ def _missing_from(path: str, names: list[str]) -> list[str]:
         for method in filter(inspect.isfunction, vars(cls).values()):
             code = inspect.unwrap(method).__code__
             if not missing.isdisjoint(code.co_names):
-                instructions = dis.get_instructions(code)
-                missing -= {each.argval for each in instructions if each.opname == "STORE_ATTR"}
+                missing -= assigned_attributes(code)
     if missing and isinstance(owner, type):
         missing -= inspect.get_annotations(owner).keys()  # declared here, assigned by subclasses
     return sorted(missing)
+
+
+def assigned_attributes(code: CodeType) -> set[str]:
+    """Return the names of the attributes that `code` assigns to.
+
+    `dis.get_instructions` would add 15 ms to every startup, because it describes each instruction.
+    """
+    store_attr = dis.opmap["STORE_ATTR"]
+    names = set()
+    argument = 0
+    for opcode, low_byte in zip(code.co_code[::2], code.co_code[1::2], strict=True):
+        argument |= low_byte
+        if opcode == store_attr:
+            names.add(code.co_names[argument])
+        argument = argument << 8 if opcode == dis.EXTENDED_ARG else 0
+    return names

@@ -22,7 +22,12 @@ from aioquic.quic.congestion import base as congestion_base
 import plumtree_quic
 from plumtree_quic import ConfigError
 from plumtree_quic.net.engine import private_names, qh3
-from plumtree_quic.net.engine.private_names import AIOQUIC_NAMES, QH3_NAMES, check_aioquic_names
+from plumtree_quic.net.engine.private_names import (
+    AIOQUIC_NAMES,
+    QH3_NAMES,
+    assigned_attributes,
+    check_aioquic_names,
+)
 from plumtree_quic.net.engine.qh3 import core
 from plumtree_quic.security.certs import DevCa
 from tests.rigs.marks import rest_slow
@@ -227,6 +232,12 @@ def test_renaming_any_aioquic_name_is_noticed(monkeypatch):
                 patch.delattr(resolve(owner), name)
             with pytest.raises(ConfigError, match=rf"\.{name}, .* pip install aioquic==1\.9\.3$"):
                 check_aioquic_names()
+
+
+def test_only_assigned_attributes_are_found_among_more_than_256_names():
+    source = "\n".join(f"self.set_{index} = self.read_{index}" for index in range(300))
+    code = compile(f"{source}\ndel self.deleted", "<test>", "exec")
+    assert assigned_attributes(code) == {f"set_{index}" for index in range(300)}
 
 
 def test_missing_class_or_module_is_noticed(monkeypatch):
