@@ -1,5 +1,6 @@
 """The entry point of `plumtree-quic` and `python -m plumtree_quic`."""
 
+import gc
 import importlib.util
 import os
 import sys
@@ -38,6 +39,8 @@ def _run() -> int:
     except OSError:
         # The terminal is gone. Discard the buffered log lines, or Python would exit with code 120.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stderr.fileno())
+    # Otherwise Python would collect all modules and classes on exit: a seventh of a short command.
+    gc.freeze()
     return exit_code
 
 
