@@ -35,6 +35,7 @@ UNUSED_MODULES = {
     "importlib.metadata",
     "plumtree_quic.messages.groups",
     "plumtree_quic.messages.maps",
+    "plumtree_quic.security.certs",
     "plumtree_quic.store.memory",
     "sqlite3",
 }
@@ -49,6 +50,21 @@ async def main():
 
 asyncio.run(main())
 """
+# Startup time grows with these counts. Before raising a limit, check whether the new modules can be
+# loaded when their feature is registered, and whether the new classes can use structs.py.
+MAX_MODULES = 370
+MAX_CLASSES = 450
+MAX_COMPILED_METHODS = 130
+LIST_METHODS = """
+import attrs
+
+for name, module in list(sys.modules.items()):
+    for cls in vars(module).values() if name.startswith("plumtree_quic.") else ():
+        if isinstance(cls, type) and cls.__module__ == name and attrs.has(cls):
+            methods = [vars(cls).get(method) for method in ("__repr__", "__eq__", "__hash__")]
+            codes = [method.__code__ for method in methods if hasattr(method, "__code__")]
+            print(sum(code.co_filename.startswith("<attrs") for code in codes))
+"""
 
 
 def test_running_node_does_not_load_unused_features(tmp_path):
@@ -57,6 +73,17 @@ def test_running_node_does_not_load_unused_features(tmp_path):
     result = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path)
     assert result.returncode == 0, result.stderr
     assert UNUSED_MODULES.intersection(result.stdout.split()) == set()
+
+
+def test_startup_work_stays_within_its_budget(tmp_path):
+    DevCa.create(tmp_path).issue("a")
+    command = [sys.executable, "-c", RUN_A_NODE + LIST_METHODS]
+    result = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path)
+    assert result.returncode == 0, result.stderr
+    modules, *methods_per_class = result.stdout.splitlines()
+    assert 0 < sum(name.startswith("plumtree_quic") for name in modules.split()) <= MAX_MODULES
+    assert 0 < len(methods_per_class) <= MAX_CLASSES
+    assert 0 < sum(map(int, methods_per_class)) <= MAX_COMPILED_METHODS
 
 
 WITHOUT_FURTHER_IMPORTS = """

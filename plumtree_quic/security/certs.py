@@ -28,6 +28,7 @@ from plumtree_quic.security.pki.crl import crl_number, is_revocation
 from plumtree_quic.security.pki.diagnostics import REISSUE_HINT, extension_of, is_ca, uris_of
 from plumtree_quic.security.pki.formats import extract_crls, read_private_key
 from plumtree_quic.security.pki.identity import public_key_of
+from plumtree_quic.security.pki.key_usage import key_usage
 
 __all__ = ["CA_DAYS", "KEY_TYPES", "LEAF_DAYS", "MAX_DAYS", "DevCa", "Issued", "check_name"]
 
@@ -554,21 +555,6 @@ def _renewal_template(previous: x509.Certificate) -> x509.CertificateBuilder:
 
 def _common_name(text: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text[:_MAX_COMMON_NAME])])
-
-
-def key_usage(*, ca: bool) -> x509.KeyUsage:
-    """Return the keyUsage extension for a CA or node certificate."""
-    return x509.KeyUsage(
-        digital_signature=not ca,
-        content_commitment=False,
-        key_encipherment=False,
-        data_encipherment=False,
-        key_agreement=False,
-        key_cert_sign=ca,
-        crl_sign=ca,
-        encipher_only=False,
-        decipher_only=False,
-    )
 
 
 def _uri_san(uri: str) -> x509.SubjectAlternativeName:

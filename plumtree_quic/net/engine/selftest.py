@@ -28,8 +28,8 @@ from plumtree_quic.net.engine.aioquic import AioquicEngine, accept, dial
 from plumtree_quic.net.engine.aioquic.connection import disable_logging
 from plumtree_quic.net.engine.aioquic.tls import ALPN
 from plumtree_quic.net.engine.private_names import INSTALL_HINT, check_aioquic_names
-from plumtree_quic.security.certs import key_usage
 from plumtree_quic.security.pki.credentials import Credentials
+from plumtree_quic.security.pki.key_usage import key_usage
 
 _DIALER = ("192.0.2.1", 1)
 _ACCEPTOR = ("192.0.2.2", 2)
