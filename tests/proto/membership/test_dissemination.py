@@ -4,14 +4,14 @@ from random import Random
 
 from plumtree_quic import wire
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages.membership import BucketHashes, Ping, StateUpdates
+from plumtree_quic.messages.membership import BucketHashes, Ping, Records, StateUpdates
 from plumtree_quic.proto.membership import dissemination, push_pull
 from plumtree_quic.proto.membership.dissemination import (
     MAX_PIGGYBACK_ENTRIES,
     Piggyback,
     retransmit_limit,
 )
-from tests.rigs.membership import node_id, state_update
+from tests.rigs.membership import node_id, record, state_update
 from tests.rigs.swim import ALIVE, SUSPECT, Rig, key, members, sent, updates_to
 
 
@@ -51,6 +51,28 @@ def test_update_is_relayed_once_to_links_that_have_not_sent_it():
     assert updates_to(effects, "a") == updates_to(effects, "n") == []
     rig.updates("b", state_update("n", ALIVE))
     assert not sent(rig.flush(), StateUpdates)
+
+
+def test_join_is_not_relayed_to_links_that_sent_it_while_its_record_was_pending():
+    rig = Rig("a", "b", "c", "d")
+    for peer in "abc":
+        rig.updates(peer, state_update("n", ALIVE))
+        assert not sent(rig.flush(), StateUpdates)
+    rig.receive("a", Records((record("n"),), (state_update("n", ALIVE),)))
+    effects = rig.flush()
+    assert len(sent(effects, StateUpdates)) == 1
+    assert updates_to(effects, "d") == [(key("n"), ALIVE, 0)]
+
+
+def test_link_that_sent_an_older_update_while_the_record_was_pending_gets_the_newer_one():
+    rig = Rig("a", "b")
+    rig.updates("a", state_update("n", ALIVE))
+    rig.updates("b", state_update("n", ALIVE, incarnation=1))
+    rig.flush()
+    rig.receive("a", Records((record("n"),)))
+    effects = rig.flush()
+    assert updates_to(effects, "a") == [(key("n"), ALIVE, 1)]
+    assert updates_to(effects, "b") == []
 
 
 def test_updates_from_one_turn_share_a_frame():
