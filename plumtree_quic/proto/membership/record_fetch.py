@@ -26,6 +26,12 @@ MAX_QUEUED = 10_000
 MAX_SPECULATIVE_PER_LINK = 8
 # Those requests are speculative and time out sooner: a neighbor may not have the record yet.
 SPECULATIVE_TIMEOUT_S = 0.5
+# The limit across all links. Replies that arrive together are verified in one event loop iteration,
+# at about 1 ms per record (benchmarks/join.py).
+SPECULATIVE_WINDOW = 40
+# An unanswered request leaves the window after this long, so that distant neighbors, and those that
+# lack the record, do not hold up the others.
+WINDOW_HOLD_S = 0.2
 # If this node still has no neighbor after this long, ask the peer that mentioned the member.
 NEIGHBOR_WAIT_S = 2.0
 # Keep diverting requests away from the seeds for this long after joining. In a mass join, a seed's
@@ -50,12 +56,14 @@ class _Source:
         is_join_link: the link is used only for joining, and the peer is not a neighbor.
         queue: the keys to request, each with the rank needed.
         outstanding: the requested keys, each with its deadline.
+        last_turn: orders the neighbors by how recently they got a speculative request.
     """
 
     peer: NodeId
     is_join_link: bool
     queue: dict[MemberKey, _Rank] = attrs.field(factory=dict)
     outstanding: dict[MemberKey, float] = attrs.field(factory=dict)
+    last_turn: int = 0
 
 
 class RecordFetcher:
@@ -85,8 +93,11 @@ class RecordFetcher:
         self._unknown: dict[MemberKey, NodeId] = {}
         self._neighbor_deadline = float("-inf")
         self._offload_until = float("-inf")
-        # Unknown members requested from a neighbor that may not have them.
-        self._speculative_keys: dict[MemberKey, None] = {}
+        # Unknown members requested from a neighbor that may not have them, each with the time at
+        # which the request leaves the window.
+        self._speculative_keys: dict[MemberKey, float] = {}
+        self._window_opens_at = inf
+        self._turn = 0
 
     # --- links ----------------------------------------------------------------------------------
 
@@ -112,7 +123,7 @@ class RecordFetcher:
         """Redirect this peer's outstanding requests to other peers."""
         source = self._sources.pop(peer)
         for key, deadline in source.outstanding.items():
-            self._fail_over(key, deadline, now)
+            self._fail_over(source, key, deadline, now)
         if self.is_joining:
             # Other peers will not mention these members again, so keep track of them.
             for key in (*source.queue, *source.outstanding):
@@ -257,18 +268,25 @@ class RecordFetcher:
                 for key, deadline in list(source.outstanding.items()):
                     if deadline <= now:
                         del source.outstanding[key]
-                        self._fail_over(key, deadline, now)
+                        self._fail_over(source, key, deadline, now)
         for source in self._sources.values():
             if source.queue:
                 effects += self._flush_source(source, now)
         return effects
+
+    def on_stall(self, seconds: float, now: float) -> None:
+        """Extend the requests by a local stall, during which they may not even have been sent."""
+        for deadlines in (self._in_flight, *(each.outstanding for each in self._sources.values())):
+            for key in deadlines:
+                deadlines[key] += seconds
+        self._speculative_keys = dict.fromkeys(self._speculative_keys, now + WINDOW_HOLD_S)
 
     def deadlines(self) -> list[float]:
         """Return the times at which `flush` has work to do."""
         sources = self._sources.values()
         deadlines = [min(source.outstanding.values()) for source in sources if source.outstanding]
         if self._unknown and not self.is_joining:
-            deadlines.append(self._neighbor_deadline)
+            deadlines += [self._neighbor_deadline, self._window_opens_at]
         return deadlines
 
     def _flush_source(self, source: _Source, now: float) -> list[Effect]:
@@ -288,11 +306,21 @@ class RecordFetcher:
             keys.append(key)
         return [Send(source.peer, RecordsRequest(tuple(keys)))] if keys else []
 
-    def _fail_over(self, key: MemberKey, deadline: float, now: float) -> None:
+    def _fail_over(self, source: _Source, key: MemberKey, deadline: float, now: float) -> None:
         """Fail over after the request with this `deadline` timed out or lost its link."""
-        if self._in_flight.get(key, deadline) == deadline:
-            # A different deadline would mean that the request has already been retried.
-            self._try_fallbacks(key, now)
+        if self._in_flight.get(key, deadline) != deadline:
+            return  # It has already been retried.
+        has_fallback = any(peer in self._sources for peer in self._fallbacks.get(key, ()))
+        if key in self._speculative_keys and not has_fallback:
+            # The seed that listed this member is no longer linked. Without one more attempt, the
+            # node would consider its member list complete.
+            neighbors = self._neighbors()
+            if others := [each for each in neighbors if each is not source] or neighbors:
+                self._fallbacks[key] = {others[key[0] % len(others)].peer: _ANY_RECORD}
+        self._try_fallbacks(key, now)
+
+    def _neighbors(self) -> list[_Source]:
+        return [source for source in self._sources.values() if not source.is_join_link]
 
     def _try_fallbacks(self, key: MemberKey, now: float) -> None:
         """Queue the request for the fallback peers, preferring neighbors over seeds."""
@@ -311,19 +339,30 @@ class RecordFetcher:
     def _distribute_unknown(self, now: float) -> list[Effect]:
         """Spread the requests for members discovered during the join across the neighbors."""
         effects: list[Effect] = []
-        neighbors = [source for source in self._sources.values() if not source.is_join_link]
-        for source in neighbors:
+        neighbors = self._neighbors()
+        window = [until for until in self._speculative_keys.values() if until > now]
+        for source in sorted(neighbors, key=lambda neighbor: neighbor.last_turn):
             keys: list[MemberKey] = []
-            while self._unknown and len(source.outstanding) < MAX_SPECULATIVE_PER_LINK:
+            while (
+                self._unknown
+                and len(source.outstanding) < MAX_SPECULATIVE_PER_LINK
+                and len(window) < SPECULATIVE_WINDOW
+            ):
                 key, mentioned_by = self._unknown.popitem()
                 if self._table.get(key) is None and self._in_flight.get(key, now) <= now:
                     deadline = self._timer.set(now + SPECULATIVE_TIMEOUT_S)
                     source.outstanding[key] = self._in_flight[key] = deadline
-                    self._speculative_keys[key] = None
+                    self._speculative_keys[key] = now + WINDOW_HOLD_S
+                    window.append(now + WINDOW_HOLD_S)
                     self._fallbacks.setdefault(key, {})[mentioned_by] = _ANY_RECORD
                     keys.append(key)
             if keys:
+                self._turn += 1
+                source.last_turn = self._turn
                 effects.append(Send(source.peer, RecordsRequest(tuple(keys))))
+        self._window_opens_at = inf
+        if self._unknown and len(window) >= SPECULATIVE_WINDOW:
+            self._window_opens_at = self._timer.set(min(window))
         if self._unknown and now >= self._neighbor_deadline:
             self._neighbor_deadline = self._timer.set(now + NEIGHBOR_WAIT_S)
             if not neighbors:

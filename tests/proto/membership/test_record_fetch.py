@@ -66,6 +66,57 @@ def test_joiner_fetches_neighbors_from_the_seed_and_the_rest_from_them():
     assert rig.table.alive_count() == 62
 
 
+NEIGHBORS = [f"p{number:02}" for number in range(18)]
+
+
+def joined(names, neighbors=NEIGHBORS):
+    """Return a node that is linked to `neighbors`, and has yet to fetch the members `names`."""
+    rig = joiner(*names, near=())
+    rig.swim.fetcher.finish_join(rig.now)
+    for peer in neighbors:
+        rig.link(peer)
+    return rig
+
+
+def requested_keys(effects):
+    return [each for request in sent(effects, RecordsRequest) for each in request.keys]
+
+
+def test_joiner_verifies_one_window_of_records_at_a_time_and_asks_all_neighbors():
+    names = {key(f"m{number}"): f"m{number}" for number in range(400)}
+    rig = joined(names.values())
+    batch_sizes = []
+    asked = set()
+    while requested_keys(effects := rig.flush()):
+        batch_sizes.append(len(requested_keys(effects)))
+        for peer in NEIGHBORS:
+            for request in sent(effects, RecordsRequest, peer):
+                asked.add(peer)
+                rig.receive(peer, Records(tuple(record(names[each]) for each in request.keys)))
+    assert batch_sizes == [40] * 10
+    assert asked == set(NEIGHBORS)
+    assert not rig.swim.fetcher.has_any_pending
+
+
+def test_silent_neighbors_do_not_hold_the_window_until_their_timeout():
+    rig = joined([f"m{number}" for number in range(400)])
+    assert len(requested_keys(rig.flush())) == 40
+    assert not requested_keys(rig.run(record_fetch.WINDOW_HOLD_S - 0.01, alive=NEIGHBORS))
+    assert len(requested_keys(rig.run(0.02, alive=NEIGHBORS))) == 40
+
+
+def test_record_is_requested_once_more_if_the_seed_that_listed_it_is_gone():
+    rig = joined(["x"], neighbors="ab")
+    assert sent(rig.flush(), RecordsRequest, "a")
+    rig.swim.link_down(node_id("s"), rig.now, expect_reconnect=False)
+    effects = rig.run(record_fetch.SPECULATIVE_TIMEOUT_S + 0.01, alive="ab")
+    assert [each.keys for each in sent(effects, RecordsRequest, "b")] == [(key("x"),)]
+    assert rig.swim.fetcher.has_any_pending
+    # The listing was unsigned, and may be false.
+    assert not requested_keys(rig.run(record_fetch.REQUEST_TIMEOUT_S + 0.01, alive="ab"))
+    assert not rig.swim.fetcher.has_any_pending
+
+
 def test_speculative_request_fails_over_to_another_neighbor():
     rig = joiner("a", "b", "x", "y", near="ab")
     rig.flush()
