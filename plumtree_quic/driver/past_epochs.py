@@ -26,11 +26,16 @@ _JOINED_FORMAT = struct.Struct(">Q")
 _RECORD_FORMAT = struct.Struct(">16sQQ")  # origin, epoch, last sequence number
 
 
+def _with_outbox(store: object) -> OutboxStore | None:
+    # A check against a protocol is too slow to repeat for every member.
+    return store if isinstance(store, OutboxStore) else None
+
+
 @attrs.define(eq=False, repr=False)
 class PastEpochs:
     """The latest past epoch of each origin, and the last message that this node saw in it."""
 
-    _store: object
+    _store: OutboxStore | None = attrs.field(converter=_with_outbox)
     # The epoch in which this node first joined, or 0 if that is unknown. An older epoch of another
     # node has a record if this node has ever seen it running.
     _joined_epoch: int = 0
@@ -101,9 +106,9 @@ class PastEpochs:
 
     def _save(self, name: str, data: bytes) -> None:
         self._corrupt_names.discard(name)
-        if isinstance(self._store, OutboxStore):
+        if self._store is not None:
             self._store.put_outbox_value(name, data)
 
     def _forget(self, name: str) -> None:
-        if isinstance(self._store, OutboxStore):
+        if self._store is not None:
             self._store.forget_outbox_value(name)

@@ -46,13 +46,14 @@ def _validate(path: tuple[x509.Certificate, ...]) -> int:
     """Return how many certificates OpenSSL validated. Failures raise, so they are never cached."""
     leaf, *intermediates, anchor = path
     store = X509Store()
-    store.add_cert(_anchor_to_openssl(anchor))
+    store.add_cert(_ca_to_openssl(anchor))
     store.set_flags(_FLAGS)
-    untrusted = [X509.from_cryptography(cert) for cert in intermediates]
+    untrusted = [_ca_to_openssl(cert) for cert in intermediates]
     context = X509StoreContext(store, X509.from_cryptography(leaf), untrusted)
     return len(context.get_verified_chain())
 
 
 @functools.lru_cache(maxsize=64)
-def _anchor_to_openssl(anchor: x509.Certificate) -> X509:
-    return X509.from_cryptography(anchor)
+def _ca_to_openssl(ca: x509.Certificate) -> X509:
+    """Parse a CA once for all of its leaves. OpenSSL still validates it on every path."""
+    return X509.from_cryptography(ca)

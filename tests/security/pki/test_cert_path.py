@@ -280,6 +280,23 @@ def test_cached_path_is_used_only_while_its_ca_is_valid():
             check_chain(leaf.cert, [], [pki.ca.cert], when)
 
 
+def test_intermediate_is_parsed_once_but_constrains_every_leaf(monkeypatch):
+    pki = Pki("test")
+    constraints = x509.NameConstraints(uri_tree("test"), None)
+    ca = pki.authority(extensions=[(constraints, True)])
+    parsed = []
+    parse = cert_path.X509.from_cryptography
+    monkeypatch.setattr(
+        cert_path.X509, "from_cryptography", lambda cert: parsed.append(cert) or parse(cert)
+    )
+    for name in "abc":
+        check_chain(pki.node(name, issuer=ca).cert, [ca.cert], [pki.ca.cert], utc())
+    outsider = pki.node("d", issuer=ca, uris=["spiffe://other/node/d"])
+    with pytest.raises(CheckFailed, match="subtree"):
+        check_chain(outsider.cert, [ca.cert], [pki.ca.cert], utc())
+    assert parsed.count(ca.cert) == 1
+
+
 def test_cached_path_is_not_used_for_another_signature_or_another_ca():
     pki = Pki("test")
     leaf = pki.node("a")
