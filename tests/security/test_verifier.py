@@ -352,6 +352,66 @@ def test_update_with_an_unknown_key_waits_for_the_certificate(rig):
     assert out.frames == [StateUpdates((unknown,))]
 
 
+def test_update_on_a_second_link_shares_the_certificate_request(rig):
+    frame = StateUpdates((rig.update(C),))
+    assert rig.verifier.admit(A, frame, 0.0).replies
+    assert rig.verifier.admit(B, frame, 0.0).replies == []
+    assert rig.verifier.admit(A, Certificates((rig.keys[C].chain,)), 0.01).frames == [frame]
+    assert rig.verifier.next_deadline() == 0.01
+    ((peer, out),) = rig.verifier.advance(0.01)
+    assert (peer, out.frames, out.replies) == (B, [frame], [])
+    assert rig.verifier.next_deadline() == inf
+    assert rig.verifier.counters.gate_certificates_asked == 1
+
+
+def test_forged_update_that_shared_a_request_earns_its_own_link_a_strike(rig):
+    genuine = rig.update(C)
+    forged = wire.build_update(
+        target=member_key(C),
+        epoch=2,
+        incarnation=0,
+        state=MemberState.ALIVE,
+        signer=member_key(C),
+        **rig.signed(C, SignatureKind.BUNDLE),
+    )
+    rig.verifier.admit(A, StateUpdates((genuine,)), 0.0)
+    assert rig.verifier.admit(B, StateUpdates((forged,)), 0.0).replies == []
+    assert rig.verifier.admit(A, Certificates((rig.keys[C].chain,)), 0.01).strikes == 0
+    ((peer, out),) = rig.verifier.advance(0.01)
+    assert (peer, out.frames, out.strikes) == (B, [StateUpdates(())], 1)
+
+
+@pytest.mark.parametrize("is_link_lost", [False, True])
+def test_unanswered_shared_request_is_repeated_on_the_second_link(rig, is_link_lost):
+    frame = StateUpdates((rig.update(C),))
+    rig.verifier.admit(A, frame, 0.0)
+    # A frame with a later deadline is already waiting on this link.
+    rig.verifier.admit(B, Gossip(1, rig.bundle(B)), 0.0)
+    rig.verifier.admit(B, frame, 0.0)
+    if is_link_lost:
+        rig.verifier.link_down(A)
+    due = rig.verifier.next_deadline()
+    assert due == verifier_module.SHARED_REQUEST_TIMEOUT_S
+    ((peer, out),) = rig.verifier.advance(due)
+    assert (peer, out.frames, out.replies) == (B, [], [CertificatesRequest((rig.keys[C].key_id,))])
+    assert rig.verifier.admit(B, Certificates((rig.keys[C].chain,)), 0.5).frames == [frame]
+    assert rig.verifier.counters.gate_wait_expired == 0
+
+
+def test_updates_that_need_a_further_certificate_are_requested_at_once(rig):
+    rig.verifier.admit(A, StateUpdates((rig.update(C),)), 0.0)
+    (request,) = rig.verifier.admit(B, StateUpdates((rig.update(C), rig.update(B))), 0.0).replies
+    assert rig.keys[B].key_id in request.key_ids
+
+
+def test_updates_that_share_a_request_count_toward_the_pending_limit(rig):
+    frame = StateUpdates((rig.update(C),))
+    rig.verifier.admit(A, frame, 0.0)
+    for _ in range(verifier_module.MAX_PENDING_FRAMES + 1):
+        rig.verifier.admit(B, frame, 0.0)
+    assert rig.verifier.counters.gate_wait_refused == 1
+
+
 @pytest.mark.parametrize("kind", [Ping, Ack])
 def test_probe_is_admitted_without_its_forged_piggybacked_updates(rig, kind):
     rig.knows(A, B)

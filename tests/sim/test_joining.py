@@ -7,7 +7,14 @@ import pytest
 
 from plumtree_quic.driver.direct.closer import CLOSE_AFTER_S
 from plumtree_quic.ids import MemberKey
-from plumtree_quic.messages.membership import MemberEntries, MemberEntry, Records, RecordsRequest
+from plumtree_quic.messages.link import CertificatesRequest
+from plumtree_quic.messages.membership import (
+    MemberEntries,
+    MemberEntry,
+    Records,
+    RecordsRequest,
+    StateUpdates,
+)
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.net.interface import LinkUp
 from plumtree_quic.proto import core as core_module
@@ -422,3 +429,17 @@ def test_seed_claiming_an_empty_cluster_cannot_block_a_joiner():
     assert cluster.run(10.0, lambda: len(late.alive_names()) == 25)
     cluster.run(20.0)
     assert len([peer for peer in late.links if late.core.overlay.wants(peer)]) >= 8
+
+
+def test_join_costs_one_certificate_request_per_member_and_few_updates(sent):
+    cluster = Cluster(seed=3, conditions=LAN_CONDITIONS)
+    hosts = cluster.start_converged(60)
+    link_count = sum(len(host.core.peers()) for host in hosts) / 2
+    sent.clear()
+    cluster.start("new", hosts[0].name)
+    cluster.run(1.0)
+    assert cluster.views_agree()
+    frames = [type(frame) for sender, receiver, frame in sent if "new" not in (sender, receiver)]
+    assert frames.count(CertificatesRequest) < len(hosts)
+    # Some links carry it twice, when both ends relay it at the same time.
+    assert frames.count(StateUpdates) < 1.4 * link_count
