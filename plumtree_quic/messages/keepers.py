@@ -118,7 +118,8 @@ class Answer:
     Attributes:
         room: how many more messages it accepts from keepers.
         took_bundles: False if they must be sent again, for example because it lacks a key.
-        awaits_confirmation: whether taken-over messages wait for the keeper's next offer.
+        awaits_confirmation: whether taken-over messages wait for the keeper's next offer, or have
+            recently done so.
         announced: the marks that apply if it fails now.
     """
 

@@ -15,7 +15,7 @@ from plumtree_quic.node.keepers.keeper import Keeper
 from plumtree_quic.proto.keepers.kept_group import DROPPED, POLL_INTERVAL_S, KeptGroup
 from plumtree_quic.proto.keepers.ledger import Ledger
 
-# The delay between the questions doubles from this.
+# The delay between the questions doubles from this, until the keeper's own polls are as quick.
 INITIAL_DELAY_S = 0.001
 # It may have been handled: a new or trimmed ledger knows nothing about evicted messages.
 EXPIRED = "it expired on this node, which has no record that a replica accepted it"
@@ -53,11 +53,12 @@ class Acceptance:
                 return f"{reason}; this node still keeps it, so a retry can create a duplicate"
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(min(remaining_s, POLL_INTERVAL_S)):
-                    await asyncio.sleep(delay_s)
-                    for group in groups:
-                        self._keeper.wake(group)
+                    if delay_s < POLL_INTERVAL_S:
+                        await asyncio.sleep(delay_s)
+                        for group in groups:
+                            self._keeper.wake(group)
                     await self._keeper.answered.wait()
-            delay_s = min(2 * delay_s or INITIAL_DELAY_S, POLL_INTERVAL_S / 2)
+            delay_s = min(2 * delay_s or INITIAL_DELAY_S, POLL_INTERVAL_S)
 
     def _check(
         self, name: str, counts: Callable[[NodeId], object], topic: str, messages: _Messages

@@ -71,12 +71,12 @@ class Courier:
                     group.on_failure(target[0], time.monotonic())
             if lifts := group.take_lifts():
                 await asyncio.gather(*(self._lift(*each) for each in lifts))
-            delay_s = group.delay_s
-            await asyncio.sleep(MIN_INTERVAL_S)
-            if delay_s > 0:
+            earliest_at = time.monotonic() + MIN_INTERVAL_S
+            if (delay_s := group.delay_s) > 0:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(None if delay_s == inf else delay_s):
                         await self.wake.wait()
+            await asyncio.sleep(earliest_at - time.monotonic())
 
     async def _lift(self, target: Process, member: NodeId, offer: Offer) -> None:
         handler = self._group.ledger.handler

@@ -165,7 +165,7 @@ class Answers:
             counter=counter,
             room=0 if is_leaving else replica.room(ROOM_SHARE),
             is_leaving=is_leaving,
-            awaits_confirmation=is_witness,
+            awaits_confirmation=is_witness and replica.witnesses.are_needed(now),
             progress=tuple(self._progress(each, max_ranges) for each in offer.questions),
             announced=tuple(islice(announced, MAX_ANNOUNCED)),
         )

@@ -2,6 +2,9 @@
 
 If all replicas crash, only keepers can remember which message may be the cause. Any member can be
 a keeper, so each identity has a small allowance for the whole life of the replica.
+
+A replica cannot call a keeper, so it asks its witnesses to poll quickly while work depends on them.
+Otherwise, they poll at their usual rate, and the wait for their next poll is not charged to them.
 """
 
 from collections import Counter, defaultdict
@@ -13,6 +16,10 @@ from plumtree_quic.ids import NodeId
 
 # How long, in total, the replica waits for the keepers of one identity.
 MAX_WAIT_S = 2.0
+# Witnesses poll quickly for this long after work has waited for them.
+ACTIVE_S = 2.0
+# A keeper's usual polling interval. With ACTIVE_S, it limits the uncharged delay to a ninth.
+GRACE_S = 0.25
 
 
 @attrs.define(eq=False, repr=False)
@@ -27,12 +34,17 @@ class Witnesses:
     _confirmed: dict[NodeId, int] = attrs.field(factory=dict)
     _waiting_since: dict[NodeId, float] = attrs.field(factory=dict)
     _waited_s: defaultdict[NodeId, float] = attrs.field(factory=lambda: defaultdict(float))
+    _needed_at: float = -inf
 
     def __len__(self) -> int:
         return len(self._confirmed)
 
     def __contains__(self, keeper: NodeId) -> bool:
         return keeper in self._confirmed
+
+    def are_needed(self, now: float) -> bool:
+        """Whether work has recently waited for a witness, and so is likely to do so again."""
+        return now < self._needed_at + ACTIVE_S
 
     def on_offer(self, keeper: NodeId, counter: int, now: float, *, has_marks: bool) -> None:
         """Note that a keeper has received the answers up to `counter`."""
@@ -43,7 +55,7 @@ class Witnesses:
     def _remove(self, keeper: NodeId, now: float) -> None:
         self._confirmed.pop(keeper, None)
         if keeper in self._waiting_since:
-            self._waited_s[keeper.identity] += now - self._waiting_since.pop(keeper)
+            self._waited_s[keeper.identity] += max(0.0, now - self._waiting_since.pop(keeper))
 
     def delivered_counter(self, now: float) -> float:
         """Return the newest announcement that all have received, and give up on slow keepers."""
@@ -53,9 +65,11 @@ class Witnesses:
 
     def wait_for(self, counter: int, now: float) -> None:
         """Note that work waits until this announcement is delivered."""
+        charged_from = now if self.are_needed(now) else now + GRACE_S
         for keeper, confirmed in self._confirmed.items():
             if confirmed < counter:
-                self._waiting_since.setdefault(keeper, now)
+                self._waiting_since.setdefault(keeper, charged_from)
+                self._needed_at = now
 
     def _deadline_of(self, keeper: NodeId) -> float:
         return self._waiting_since[keeper] + MAX_WAIT_S - self._waited_s[keeper.identity]

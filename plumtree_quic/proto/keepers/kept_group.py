@@ -49,6 +49,10 @@ CALL_TIMEOUT_S = 3.0
 FIRST_CALL_TIMEOUT_S = 1.0
 # While the target waits for the keeper before it starts a taken-over message.
 WITNESS_INTERVAL_S = 0.01
+# A publisher's refused messages are offered again after this share of the time since the first
+# refusal, up to a limit. The replica verifies them each time.
+REFUSED_PAUSE_SHARE = 0.25
+MAX_REFUSED_PAUSE_S = 2.0
 # How long the keeper stays with a target that has not taken an offered message.
 ROTATE_INTERVAL_S = 2.0
 # How long it prefers other replicas after a failed call.
@@ -117,6 +121,7 @@ class _Visit:
         questions: the rest of the current pass.
         is_surveyed: whether a pass has ended, so that it is known what the target lacks.
         put_off_at: when the target last refused to take each publisher's messages.
+        put_off_since: when it first did so, for the publishers whose messages it still refuses.
         offer: the last offer.
         is_urgent: whether the target waits for the next offer.
     """
@@ -133,12 +138,21 @@ class _Visit:
     is_greeted: bool = False
     is_surveyed: bool = False
     put_off_at: dict[MemberKey, float] = attrs.field(factory=dict)
+    put_off_since: dict[MemberKey, float] = attrs.field(factory=dict)
     offer: Offer | None = None
     is_urgent: bool = False
 
     @property
     def barriers(self) -> Positions:
         return () if self.offer is None else self.offer.barriers
+
+    def is_paused(self, publisher: MemberKey) -> bool:
+        """Whether, as of the last answer, it is too early to offer refused messages again."""
+        if (since := self.put_off_since.get(publisher)) is None:
+            return False
+        refused_at = self.put_off_at[publisher]
+        pause_s = min(MAX_REFUSED_PAUSE_S, REFUSED_PAUSE_SHARE * (refused_at - since))
+        return pause_s > POLL_INTERVAL_S and self.session.answered_at < refused_at + pause_s
 
 
 @attrs.define(eq=False, repr=False)
@@ -472,8 +486,10 @@ class KeptGroup:
 
     def next_due(self) -> tuple[Process, Intervals] | None:
         """Return the messages to offer next."""
-        for stream, spans in self._unsent(self._visit) if self._visit and self.room else ():
-            if seqs := Intervals.of(islice(spans, MAX_RANGES)):
+        if (visit := self._visit) is None or not self.room:
+            return None
+        for stream, spans in self._unsent(visit):
+            if not visit.is_paused(stream[0]) and (seqs := Intervals.of(islice(spans, MAX_RANGES))):
                 return stream, seqs
         return None
 
@@ -517,12 +533,15 @@ class KeptGroup:
         """Note that the target has not taken the bundles of a stream."""
         if self._visit is not None:
             self._visit.put_off_at[stream[0]] = now
+            self._visit.put_off_since.setdefault(stream[0], now)
 
     def on_offered(self, target: Process, stream: Process, span: Range, now: float) -> None:
         """Note that a replica was sent those of these messages that the keeper still has."""
         if (session := self.replicas.get(target)) is not None:
             session.offered[stream].add(*span)
             session.offered_at = now
+        if self._visit is not None:
+            self._visit.put_off_since.pop(stream[0], None)
 
     # --- losses and health ------------------------------------------------------------------------
 

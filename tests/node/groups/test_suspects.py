@@ -9,7 +9,6 @@ import pytest
 from plumtree_quic import MemoryStore
 from plumtree_quic.messages.groups import Mark, Suspicion
 from plumtree_quic.proto.groups.isolation import MAX_PAUSE_S
-from plumtree_quic.proto.keepers import kept_group
 from plumtree_quic.testing import cluster
 from tests.rigs.private import payloads, quiet_config, take_all, virtual
 from tests.rigs.workers import Worker
@@ -107,8 +106,7 @@ async def test_job_waits_for_one_pause_however_many_suspects_are_queued_before_i
 
 
 @virtual
-async def test_keeper_blames_a_suspect_only_if_it_ran_alone(monkeypatch):
-    monkeypatch.setattr(kept_group, "WITNESS_INTERVAL_S", 0.2)  # or the test takes 15 s
+async def test_keeper_blames_a_suspect_only_if_it_ran_alone():
     async with cluster(1, config=quiet_config()) as net:
         plant = Plant(net, durable=True)
         plant.publisher = net.node("web", store=MemoryStore(retention_s=3_600))

@@ -414,12 +414,10 @@ async def test_stopping_reader_still_waits_for_a_new_key_while_it_rereads_its_st
 
 
 @virtual
-async def test_key_of_a_keepers_backlog_is_failing_between_its_offers(monkeypatch):
+async def test_key_of_a_keepers_backlog_is_failing_between_its_offers():
     async def handle(message):
         handled.append(message.topic)
 
-    # Otherwise the keeper polls the successor 100 times a second until the key arrives.
-    monkeypatch.setattr("plumtree_quic.proto.keepers.kept_group.WITNESS_INTERVAL_S", 0.25)
     handled, options = [], {"group": "pay", "durable": True, "replicas": "/node/*"}
     async with publisher_and_reader(store=None) as (net, publisher, reader):
         reader.subscriber("**", handle, **options)
