@@ -1,0 +1,61 @@
+"""A node joins even if its wrong clock is corrected in the middle of a turn.
+
+The nodes use real packet engines in virtual time. test_wrong_clock.py changes a process's clock.
+"""
+
+import asyncio
+import itertools
+import time
+
+from plumtree_quic import PlumtreeConfig
+from plumtree_quic.driver.clocks import Clocks
+from plumtree_quic.driver.driver import Driver, Machine, make_driver
+from tests.rigs import virtual_time
+from tests.rigs.memory_network import Network
+from tests.rigs.nodes import node
+
+OFFSET_S = 3 * 86_400
+
+
+def use_clock(network, get_offset_s):
+    """Give the next node that starts a wall clock with this offset."""
+    loop = asyncio.get_running_loop()
+    started_at = time.time() - loop.time()
+
+    def wall():
+        return started_at + loop.time() + get_offset_s()
+
+    class OffsetDriver(Driver):
+        def set_identity(self, instance, epoch, *arguments):
+            super().set_identity(instance, int(1000 * wall()), *arguments)
+
+    machine = Machine(
+        open_socket=network.bind,
+        clocks=Clocks(loop.time, wall, None),
+        wall_ms=lambda: int(1000 * wall()),
+    )
+    make_driver.set(lambda *args, **kwargs: OffsetDriver(*args, **kwargs | {"machine": machine}))
+
+
+async def joins_in_time(pki, wrong_readings):
+    """The clock is corrected once the joining node has read it `wrong_readings` times."""
+    config = PlumtreeConfig.lan(sign="off")  # so that links come up in spite of the clock
+    offsets = itertools.repeat(OFFSET_S)
+    network = Network(1)
+    use_clock(network, lambda: 0)
+    async with node(pki, "a", config) as seed:
+        use_clock(network, lambda: next(offsets, 0))
+        async with node(pki, "b", config) as joiner:
+            offsets = itertools.repeat(OFFSET_S, wrong_readings)
+            joining = asyncio.create_task(joiner.join([seed.address], timeout=None))
+            for _ in range(100):
+                await asyncio.sleep(0.1)
+                if has_joined := seed.peer_count() == len(seed.peers()) == 1:
+                    break
+            joining.cancel()
+            return has_joined
+
+
+def test_node_joins_whenever_its_clock_is_corrected(pki):
+    for count in range(24):
+        assert virtual_time.run(joins_in_time(pki, count)), count
