@@ -2,7 +2,7 @@
 
 import pytest
 
-from plumtree_quic.rates import Throttle, TokenBucket
+from plumtree_quic.rates import Throttle, TokenBucket, poll_interval
 
 
 def taken(take, count):
@@ -53,3 +53,8 @@ def test_throttle_counts_and_resets_each_key_separately():
     assert [throttle.allow(0.0, key) for key in "abab"] == [True, True, False, False]
     throttle.reset("a")
     assert [throttle.allow(1.0, key) for key in "aba"] == [True, False, False]
+
+
+@pytest.mark.parametrize(("waited_s", "interval_s"), [(0, 0.05), (0.4, 0.05), (2, 0.2), (1e6, 0.5)])
+def test_polling_slows_down_in_proportion_to_the_wait(waited_s, interval_s):
+    assert poll_interval(0.05, waited_s) == interval_s

@@ -12,12 +12,13 @@ from plumtree_quic.ids import MessageId, NodeId, member_key
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.proto.effects import Covered
 from plumtree_quic.proto.flow.coverage import KEY_PREFIX_BYTES, MAX_QUERY_IDS
+from plumtree_quic.rates import poll_interval
 
 if TYPE_CHECKING:
     from plumtree_quic.driver.driver import Driver
 
 ROUND_TIMEOUT_S = 2.0  # how long each round of queries waits for confirmations
-ROUND_DELAY_S = 0.1  # between rounds
+ROUND_DELAY_S = 0.1  # between the first rounds
 # Grace period beyond the core's own query timeout, for busy machines.
 QUERY_GRACE_S = 0.1
 
@@ -45,7 +46,8 @@ class CoverageChecker:
         """
         driver = self._driver
         message_id = first_id()
-        deadline = inf if timeout_s is None else driver.loop.time() + timeout_s
+        started_at = driver.loop.time()
+        deadline = inf if timeout_s is None else started_at + timeout_s
         # A coverage query spans at most MAX_QUERY_IDS messages. This maps the start of each such
         # range to the members that confirmed it, each identified by a prefix of its member key.
         confirmed_by: dict[int, set[bytes]] = {
@@ -90,7 +92,7 @@ class CoverageChecker:
             unfetched = driver.sealer.unfetched_topics((epoch, message_id.seq), (epoch, last_seq))
             if is_sent and is_enough and not unfetched:
                 return count, missing
-            if driver.loop.time() >= deadline:
+            if (now := driver.loop.time()) >= deadline:
                 names = ", ".join(missing[:5])
                 detail = f"missing: {names}" if missing else "no other members are alive"
                 if is_enough and unfetched:
@@ -100,7 +102,7 @@ class CoverageChecker:
                     f"{message_id} within {timeout_s:g} s; {detail}",
                     missing,
                 )
-            await asyncio.sleep(min(ROUND_DELAY_S, max(0.0, deadline - driver.loop.time())))
+            await asyncio.sleep(min(poll_interval(ROUND_DELAY_S, now - started_at), deadline - now))
 
     async def query(
         self, epoch: int, first: int, last: int, timeout_s: float, enough: float, *, wide: bool

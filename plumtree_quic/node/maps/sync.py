@@ -18,6 +18,7 @@ from plumtree_quic.node.maps.copy import MapCopy
 from plumtree_quic.node.rpc.transport import RpcTransport
 from plumtree_quic.proto.maps.audiences import AudienceUpdate
 from plumtree_quic.proto.maps.planner import MAX_PAUSE_S, MIN_PAUSE_S, Copies, Planner
+from plumtree_quic.rates import poll_interval
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.wire.maps import pack_page, read_comparison
 
@@ -143,8 +144,10 @@ class MapSync:
             self.copy.has_file = await self.copy.file.load_with_retries()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CATCH_UP_TIMEOUT_S if self.copy.has_file else None):
+                started_at = time.monotonic()
                 while not is_node_ready():
-                    await self._wakeup.wait(READY_POLL_S)
+                    delay_s = poll_interval(READY_POLL_S, time.monotonic() - started_at)
+                    await self._wakeup.wait(delay_s)
                 self.planner = self.planner or Planner(driver.rng, time.monotonic())
                 await self._load(driver, self.planner, is_cut_off)
         planner = self.planner = self.planner or Planner(driver.rng, time.monotonic())

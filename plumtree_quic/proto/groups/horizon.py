@@ -14,6 +14,7 @@ from plumtree_quic import structs
 from plumtree_quic.messages.groups import Positions, Process
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.groups.members import Arrivals, IsKept
+from plumtree_quic.rates import poll_interval
 
 TIMEOUT_S = 5.0
 POLL_INTERVAL_S = 0.05
@@ -21,7 +22,7 @@ POLL_INTERVAL_S = 0.05
 
 @structs.define(eq=False)
 class Horizon:
-    """One peer's horizon. Call `update` periodically while anything is `awaited`.
+    """One peer's horizon. Call `update` at `next_check_at`.
 
     Attributes:
         last: for each stream, the last message that the peer may have missed.
@@ -49,6 +50,10 @@ class Horizon:
     def barriers(self) -> Positions:
         """Where the peer must stop in each stream, to keep FIFO order."""
         return tuple(self.awaited.items()) if self.is_overdue else ()
+
+    def next_check_at(self, now: float) -> float:
+        """Return when to call `update` again."""
+        return now + poll_interval(POLL_INTERVAL_S, now - self._named_at) if self.awaited else inf
 
     def update(
         self,
