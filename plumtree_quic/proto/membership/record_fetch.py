@@ -205,7 +205,13 @@ class RecordFetcher:
         return self.request(peer, key, now)
 
     def has_pending(self, peer: NodeId) -> bool:
-        """Whether any request to `peer` is queued or outstanding."""
+        """Whether any request to `peer` is queued or outstanding.
+
+        While joining, requests to the other seeds count too. They are for the likely neighbors,
+        without which the node would dial whichever members it learns of first.
+        """
+        if self.is_joining and any(each.outstanding for each in self._sources.values()):
+            return True
         source = self._sources[peer]
         return bool(source.queue or source.outstanding)
 

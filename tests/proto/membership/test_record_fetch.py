@@ -66,6 +66,21 @@ def test_joiner_fetches_neighbors_from_the_seed_and_the_rest_from_them():
     assert rig.table.alive_count() == 62
 
 
+def test_second_seed_does_not_end_the_join_before_the_neighbors_are_known():
+    rig = joiner("a", "x", near="a")
+    assert sent(rig.flush(), RecordsRequest, "s")
+    rig.collect(
+        rig.swim.link_up(
+            node_id("t"), hello(of=record("t")), rig.now, initiate=True, join_only=True
+        )
+    )
+    rig.receive("t", member_entries("a", "x"))
+    assert not rig.swim.has_synced_with(node_id("t"))
+    rig.receive("s", Records((record("a"),)))
+    assert rig.swim.has_synced_with(node_id("s"))
+    assert rig.swim.has_synced_with(node_id("t"))
+
+
 NEIGHBORS = [f"p{number:02}" for number in range(18)]
 
 
