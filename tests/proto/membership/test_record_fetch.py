@@ -132,6 +132,15 @@ def test_record_is_requested_once_more_if_the_seed_that_listed_it_is_gone():
     assert not rig.swim.fetcher.has_any_pending
 
 
+def test_local_stall_neither_repeats_requests_nor_widens_the_window():
+    rig = joined([f"m{number}" for number in range(400)])
+    first = requested_keys(rig.flush())
+    rig.now += 2 * record_fetch.SPECULATIVE_TIMEOUT_S
+    assert not requested_keys(rig.flush())
+    effects = rig.run(record_fetch.SPECULATIVE_TIMEOUT_S, alive=[*NEIGHBORS, "s"])
+    assert set(sent(effects, RecordsRequest, "s")[0].keys) == set(first)
+
+
 def test_speculative_request_fails_over_to_another_neighbor():
     rig = joiner("a", "b", "x", "y", near="ab")
     rig.flush()
