@@ -325,6 +325,10 @@ class Journal:
         """Return the latency of each delivery of the bundles from index `since` on."""
         return [latency for stats in self._published[since:] for latency in stats.latencies]
 
+    def last_latencies(self, since: int = 0) -> list[float]:
+        """Return the latency of the last delivery of each bundle from index `since` on."""
+        return [max(stats.latencies, default=math.inf) for stats in self._published[since:]]
+
     def cross_zone_copies(self, since: int = 0) -> list[int]:
         """Return the number of cross-zone copies of each bundle from index `since` on."""
         return [stats.cross_zone_copies for stats in self._published[since:]]

@@ -34,6 +34,8 @@ class TreeLink:
         pushed_at: when the peer last pushed a new bundle as our parent.
         repair_wait_s: the longest recent wait for one of the peer's repairs.
         busy_at: when the peer last rejected a graft as BUSY.
+        won_race_at: when the peer last became a parent by offering a faster path.
+        avoid_until: until when to ignore such offers, because the peer's pushes were then late.
         repair_cursor: where the last retransmission to the peer ended, as ((origin, epoch), seq).
     """
 
@@ -56,6 +58,8 @@ class TreeLink:
     pushed_at: float = -inf
     repair_wait_s: float = 0.0
     busy_at: float = -inf
+    won_race_at: float = -inf
+    avoid_until: float = -inf
     repair_cursor: tuple[StreamKey, int] | None = None
     checked_at: float = -inf
 
@@ -76,6 +80,7 @@ class TreeLinks:
         protected: peers that are exempt from `max_eager_peers`.
         is_mesh: whether the overlay is a full mesh.
         zone_size: number of members in the local zone, including this node.
+        changed_at: when a member or a link last came or went.
         alert_until: until when to repair faster, because a neighbor has stopped responding.
         overloaded_until: until when to graft later, because this node is short of CPU.
     """
@@ -91,6 +96,7 @@ class TreeLinks:
         self.protected: tuple[NodeId, ...] = ()
         self.is_mesh = True
         self.zone_size = 1
+        self.changed_at = -inf
         self.alert_until = -inf
         self.overloaded_until = -inf
 
@@ -108,6 +114,7 @@ class TreeLinks:
         graft_bucket = TokenBucket(rate, burst_size)
         link = TreeLink(peer, bit, zone, zone != config.zone, now, graft_bucket, up_at=now)
         self.by_peer[peer] = link
+        self.changed_at = now
         self.all |= bit
         self.cross_zone |= bit if link.cross_zone else 0
         return link

@@ -31,6 +31,10 @@ ACTIVITY_WINDOW_S = 10.0
 PARENT_STREAK = 3
 # A peer replaces the parent if its IHAVE beats the parent's push by over this fraction of an RTT.
 LEAD_RTT_FRACTION = 1 / 8
+# A link can be fast for an IHAVE but too slow for the pushes. If they are late within PROBATION_S
+# of a race that it won, the link sits out the races for AVOID_S. Not tuned.
+PROBATION_S = 20.0
+AVOID_S = 300.0
 
 
 @structs.frozen
@@ -45,6 +49,21 @@ class TreeSnapshot:
     children: tuple[NodeId, ...]
     hops: int
     received_at: float
+
+
+@attrs.define(eq=False)
+class Offer:
+    """An IHAVE from `peer` that arrived `lead_s` before the parent's push of the same bundle.
+
+    Attributes:
+        peer_hops: the hop count that the peer announced.
+        push_hops: the hop count of the push.
+    """
+
+    peer: NodeId
+    peer_hops: int
+    push_hops: int
+    lead_s: float
 
 
 @attrs.define(eq=False, repr=False)
@@ -239,29 +258,40 @@ class Trees:
         else:
             self.prune(origin, link, now, effects)
 
-    def on_early_ihave(
-        self, stream: Stream, peer: NodeId, lead_s: float, now: float, effects: list[Effect]
-    ) -> None:
-        """Make `peer` the parent if its IHAVE arrived far enough (`lead_s`) ahead of the push.
+    def on_offer(self, stream: Stream, offer: Offer, now: float, effects: list[Effect]) -> None:
+        """Make the peer the parent if its offer wins the race (see convergence.py).
+
+        A path with fewer hops wins a tie. Any other needs a clear lead, and never wins in a mesh.
 
         This cannot form a cycle, because the new parent had the bundle before this node. However,
         an IHAVE does not prove that the peer has the bundle, so peers with unanswered grafts are
-        excluded, and the rule applies only to the first few bundles of a tree.
+        excluded, and the rule applies only while the tree converges.
         """
         origin = stream.origin
         parent = origin.parent
-        link = self._links.by_peer.get(peer)
+        link = self._links.by_peer.get(offer.peer)
         if parent is None or link is None or link is parent:
             return
+        offered_hops = _path_hops(origin, link, offer.peer_hops + 1)
+        is_shorter = offered_hops < _path_hops(origin, parent, offer.push_hops)
+        has_clear_lead = offer.lead_s > LEAD_RTT_FRACTION * link.rtt_s and not self._links.is_mesh
         if (
-            lead_s > LEAD_RTT_FRACTION * link.rtt_s
+            (is_shorter or has_clear_lead)
             and not link.demoted
             and not link.failures
+            and now >= link.avoid_until
             and not origin.child_limit_links & link.bit
             # Never replace a same-zone parent with a cross-zone one, however fast it is.
             and (parent.cross_zone or not link.cross_zone)
         ):
+            link.won_race_at = now
+            origin.announced_hops = inf
             self._swap_parent(stream, parent, link, now, effects)
+
+    def on_late_parent(self, parent: TreeLink, now: float) -> None:
+        """Note that `parent` is being replaced because its pushes are late."""
+        if now - parent.won_race_at < PROBATION_S:
+            parent.avoid_until = now + AVOID_S
 
     def optimize_path(
         self, stream: Stream, link: TreeLink, entry: Announcement, now: float, effects: list[Effect]
@@ -277,6 +307,8 @@ class Trees:
             return
         if link.cross_zone and not parent.cross_zone:
             return
+        if entry.hop > origin.hops + 1:
+            origin.has_shortcut = True
         if entry.hop < origin.standby_hops or link is origin.standby:
             origin.standby = link
             origin.standby_hops = entry.hop
@@ -293,6 +325,9 @@ class Trees:
         if cached is None or cached.peer != parent.peer:
             return
         hops_saved = cached.hop - (entry.hop + 1)
+        if origin.fast_ihaves_left and now == cached.received_at:
+            # The push was merely read first.
+            self.on_offer(stream, Offer(link.peer, entry.hop, cached.hop, lead_s=0.0), now, effects)
         if (
             hops_saved > self._config.optimization_threshold
             and now - cached.received_at <= link.rtt_s
@@ -335,8 +370,18 @@ class Trees:
         self._counters.paths_shortened += 1
         origin.promoted_at = now
         self.set_parent(origin, link, effects)
+        origin.previous_parent = parent.peer
         self._send_graft(stream, link, effects)
         self.prune(origin, parent, now, effects)
+
+    def restore_parent(self, stream: Stream, now: float, effects: list[Effect]) -> None:
+        """Undo a switch to a faster path, if there was one, because the new parent refused."""
+        origin = stream.origin
+        link = self._links.by_peer.get(origin.previous_parent) if origin.previous_parent else None
+        if link is not None and not link.demoted:
+            origin.promoted_at = now
+            self.set_parent(origin, link, effects)
+            self._send_graft(stream, link, effects)
 
     def _send_graft(self, stream: Stream, link: TreeLink, effects: list[Effect]) -> None:
         batch = GraftBatch(self._counters)
@@ -353,6 +398,7 @@ class Trees:
             origin.standby = None
             origin.standby_hops = inf
         origin.parent = link
+        origin.previous_parent = None
         origin.challenger = None
         origin.streak = 0
         origin.pruned_at.pop(link.peer, None)
@@ -396,6 +442,8 @@ class Trees:
     def prune(self, origin: Origin, link: TreeLink, now: float, effects: list[Effect]) -> None:
         """Send a Prune for `origin` on `link`."""
         origin.pruned_at[link.peer] = now
+        if not origin.fast_ihaves_left:
+            origin.changed_at = now
         self._counters.prunes_sent += 1
         effects.append(Send(link.peer, Prune((origin.key,))))
         effects.append(PruneSent(link.peer, origin.key))
@@ -405,13 +453,16 @@ class Trees:
         grace_s = max(self._config.graft_timeout, 4 * link.rtt_s)
         return now - origin.pruned_at.get(link.peer, -inf) < grace_s
 
-    def on_prune(self, link: TreeLink, frame: Prune, effects: list[Effect]) -> None:
+    def on_prune(self, link: TreeLink, frame: Prune, now: float, effects: list[Effect]) -> None:
         """Handle a Prune by making `link` lazy for the listed origins."""
         self._counters.prunes_received += 1
         for key in frame.origins:
             origin = self._origins.get(key)
-            if origin is not None:
-                self.set_eager(origin, link, False, effects)
+            if origin is None:
+                continue
+            self.set_eager(origin, link, False, effects)
+            if not origin.fast_ihaves_left:
+                origin.changed_at = now
 
     # --- queries --------------------------------------------------------------------------------
 
@@ -445,3 +496,8 @@ class Trees:
         """
         active_since = now - ACTIVITY_WINDOW_S
         return sum(origin.received_at >= active_since for origin in self._origins.values())
+
+
+def _path_hops(origin: Origin, link: TreeLink, claimed: int) -> int:
+    """Return the hop count of the path through `link`. A relay cannot pose as the origin."""
+    return 1 if member_key(link.peer) == origin.key else max(claimed, 2)

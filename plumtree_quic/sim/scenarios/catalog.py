@@ -21,7 +21,7 @@ from plumtree_quic.sim.graph import Graph
 from plumtree_quic.sim.host import Host
 from plumtree_quic.sim.huge_pages import use_huge_pages
 from plumtree_quic.sim.journal import Violation, quantile
-from plumtree_quic.sim.scenarios import detection, rotation, zones
+from plumtree_quic.sim.scenarios import detection, rolling, rotation, zones
 from plumtree_quic.sim.scenarios.bootstrap import bootstrap
 
 WARM_UP_MESSAGES = 20
@@ -333,6 +333,25 @@ def churn(run: ScenarioRun) -> ScenarioResult:
     return ScenarioResult(metrics + _link_metrics(cluster))
 
 
+def rolling_update(run: ScenarioRun) -> ScenarioResult:
+    """Every node restarts in turn while 5 of them publish. The trees must be as good as before."""
+    cluster = run.create_converged_cluster()
+    before, after = rolling.rolling_update(cluster)
+    report = cluster.report()
+    before_ms = 1e3 * before.last_delivery_s
+    metrics = [
+        _reliability(report.delivered, report.expected),
+        Metric("before: last delivery", before_ms, "ms"),
+        Metric("after: last delivery", 1e3 * after.last_delivery_s, "ms", bound=1.1 * before_ms),
+        Metric("after: last delivery with flooding", 1e3 * after.flooding_s, "ms"),
+        Metric("before: rmr", before.rmr),
+        Metric("after: rmr", after.rmr, bound=before.rmr),
+        Metric("after: parent changes", after.parent_changes, bound=0),
+        Metric("rmr of the whole run", report.rmr),
+    ]
+    return ScenarioResult(metrics + _link_metrics(cluster))
+
+
 def stalls(run: ScenarioRun) -> ScenarioResult:
     """For an hour, 4 of 100 nodes stall at random for up to 5 s."""
     seconds = run.seconds or 3_600.0
@@ -465,6 +484,7 @@ SCENARIOS: dict[str, Scenario] = {
     "crash": _scenario(crash, 1_000),
     "partition": _scenario(partition, 50),
     "churn": _scenario(churn, 50, 3),
+    "rolling": _scenario(rolling_update, 40),
     "stalls": _scenario(stalls, 100, 4),
     "losses": _scenario(losses, 50),
     "paths": _scenario(paths, 5),
