@@ -39,10 +39,9 @@ def depths(cluster):
 @pytest.mark.parametrize("interval_s", [0.25, 5.0])
 def test_late_joiners_in_a_mesh_receive_directly(interval_s):
     cluster = grow(8, interval_s=interval_s)
-    first_index = cluster.journal.published_count()
     publish(cluster, 2 * interval_s, interval_s)
     assert depths(cluster) == {0: 1, 1: 7}
-    assert cluster.report(first_index).rmr == 0
+    assert cluster.report().rmr == 0
 
 
 def test_readers_return_to_the_publisher_after_packet_loss():

@@ -141,18 +141,18 @@ class Trees:
         holder_links: int,
         effects: list[Effect],
         *,
-        repair: bool,
+        is_grafted: bool,
     ) -> None:
         """Choose an origin's initial eager links; prunes later reduce them to a tree.
 
         Args:
             source: the link that delivered the first bundle, or None if it is local.
             holder_links: bitmask of links that announced that bundle, and so would prune a push.
-            repair: whether the bundle arrived as a repair (a retransmission) rather than a push.
+            is_grafted: whether this node asked for the bundle, as a repair or from its parent.
         """
-        if repair and source is not None and not source.cross_zone:
+        if is_grafted and source is not None and not source.cross_zone:
             # A peer in this zone announced the bundle, so the tree already spans the zone, and
-            # peers will graft this node if needed. (If the repair came from another zone, the tree
+            # peers will graft this node if needed. (If the bundle came from another zone, the tree
             # in this zone has yet to be built.)
             origin.started = True
             return

@@ -40,6 +40,12 @@ def test_first_push_wins_over_an_earlier_graft():
     assert sent(effects, Prune) == [(P[1], Prune((ORIGIN,)))]
 
 
+def test_joiner_does_not_flood_a_push_that_overtakes_its_first_repair():
+    me = up()
+    me.receive(P[1], ihave(7), 0.0)
+    assert pushed_to(me.receive(P[1], gossip(8), 0.01)) == []
+
+
 def test_parent_is_not_an_eager_peer():
     me = up()
     me.receive(P[2], gossip(1), 0.0)
