@@ -153,6 +153,8 @@ def table(title: str, summary: dict[str, dict]) -> str:
         for other, ratios in found["ratios"].items():
             label = BASE if other == name + BASE else other
             lines.append(row(f"  / {label}", (format_ratio(*each) for each in ratios.values())))
+        if found["publisher_us"]:
+            lines.append(row("  of it, publisher", [short(found["publisher_us"])]))
         if found["lost"] or found["twice"]:
             lines.append(f"  {found['lost']} lost, {found['twice']} duplicated")
         lines.extend(f"  {each}" for each in found["caveats"])

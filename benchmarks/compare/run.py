@@ -76,6 +76,7 @@ class Result:
 
     CPU and rate are per delivery or request. A broadcast's latency is to its last subscriber.
     `utilization` is the share of the available cores that the processes used.
+    `publisher_us` is the publisher's part of a broadcast's `cpu_us`.
     """
 
     cpu_us: float
@@ -86,10 +87,16 @@ class Result:
     twice: int
     utilization: float = 0.0
     missed_rate: int = 0
+    publisher_us: float = 0.0
 
 
 Turns = dict[str, list[Result]]
 """Each system's results, in the order of the rounds."""
+
+
+def process_cpu_s(pid: int) -> float:
+    # The clock ID that clock_getcpuclockid(3) returns on Linux. /proc has only 10 ms ticks.
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def utilization(cpu_s: float, duration_s: float) -> float:
@@ -182,9 +189,7 @@ class Cluster:
 
     def cpu_s(self) -> float:
         """Return the user and system CPU time of all threads of these processes."""
-        pids = [*self.servers, *(each.pid for each in self.members)]
-        # The clock ID that clock_getcpuclockid(3) returns on Linux. /proc has only 10 ms ticks.
-        return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
+        return sum(map(process_cpu_s, [*self.servers, *(each.pid for each in self.members)]))
 
     async def times(self, member: Process) -> array.array:
         """Return the times that a member recorded in the last turn."""
@@ -305,11 +310,13 @@ async def broadcast(case: Case, cluster: Cluster) -> Result:
         await each.call("expect", count=case.count)
     await publisher.call("prepare", count=case.count, size=case.size)
     before = cluster.cpu_s()
+    publisher_before = process_cpu_s(publisher.pid)
     await publisher.call("publish", rate=case.rate)
     for each in readers:
         each.send("arrived", within_s=DELIVERY_TIMEOUT_S)
     counted = [await each.receive() for each in readers]
     spent_s = cluster.cpu_s() - before
+    publisher_s = process_cpu_s(publisher.pid) - publisher_before
     due, *received = [await cluster.times(each) for each in cluster.members]
     # Latency to the last subscriber is undefined for a message that one of them missed.
     latencies = [max(at) - due_at for due_at, *at in zip(due, *received, strict=True) if all(at)]
@@ -326,4 +333,5 @@ async def broadcast(case: Case, cluster: Cluster) -> Result:
         twice=sum(each["twice"] for each in counted),
         utilization=utilization(spent_s, duration_s),
         missed_rate=int(case.is_rate_missed(duration_s)),
+        publisher_us=1e6 * publisher_s / deliveries,
     )
