@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 
 import attrs
 
+from plumtree_quic.ids import MemberKey
 from plumtree_quic.messages.link import Hello
 from plumtree_quic.proto.membership.members import MAX_EPOCH_SKEW_MS
 
@@ -24,11 +25,15 @@ class EpochCorrector:
     Attributes:
         stepped_s: the net clock step since the epoch was chosen. Positive is forward.
         abandoned_epoch: the last epoch that was replaced because it was in the future.
+        late_members: the members whose records were expired before the last step. If the clock
+            steps in the middle of a turn, the node accepts such a record before it notices the
+            step, while that member still rejects this node's epoch.
     """
 
     _wall_ms: Callable[[], int]
     stepped_s: float = 0.0
     abandoned_epoch: int | None = None
+    late_members: set[MemberKey] = attrs.field(factory=set)
 
     def max_valid_epoch(self, hello: Hello) -> int:
         """Return the highest epoch that is valid by either this node's clock or the peer's."""
@@ -56,4 +61,5 @@ class EpochCorrector:
             # alone is no proof of a wrong epoch, since resuming a paused VM also steps the clock.
             return None
         self.stepped_s = 0.0
+        self.late_members.clear()
         return wall_ms

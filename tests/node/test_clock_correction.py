@@ -1,9 +1,10 @@
-"""A node joins even if its wrong clock is corrected in the middle of a turn.
+"""A node replaces a future epoch after a clock step, unless other members have accepted it.
 
 The nodes use real packet engines in virtual time. test_wrong_clock.py changes a process's clock.
 """
 
 import asyncio
+import contextlib
 import itertools
 import time
 
@@ -59,3 +60,33 @@ async def joins_in_time(pki, wrong_readings):
 def test_node_joins_whenever_its_clock_is_corrected(pki):
     for count in range(24):
         assert virtual_time.run(joins_in_time(pki, count)), count
+
+
+async def check_steps_of_all_clocks(pki):
+    config = PlumtreeConfig.lan(sign="off")
+    network = Network(1)
+    offset_s = 0
+    async with contextlib.AsyncExitStack() as stack:
+
+        async def start(name, seed=None):
+            use_clock(network, lambda: offset_s)
+            started = await stack.enter_async_context(node(pki, name, config))
+            if seed is not None:
+                await started.join([seed.address], timeout=10)
+            return started
+
+        first = await start("a")
+        await start("b", first)
+        offset_s = OFFSET_S
+        await asyncio.sleep(10)
+        from_the_future = await start("c", first)
+        offset_s = 0
+        await asyncio.sleep(10)
+        await start("d", from_the_future)
+        await asyncio.sleep(5)
+        assert from_the_future.peer_count() == first.peer_count() == 3
+
+
+def test_node_keeps_a_future_epoch_that_members_accepted_before_all_clocks_stepped(pki):
+    """With a lower epoch, it would take its own earlier record for a duplicate and stop."""
+    virtual_time.run(check_steps_of_all_clocks(pki))
