@@ -224,15 +224,16 @@ class Trees:
             # The parent was grafted before this origin's first bundle, and has never pushed.
             self.prune(origin, origin.parent, now, effects)
         elif origin.parent is not None:
+            if self._was_recently_pruned(origin, link, now):
+                # These pushes were in flight, and are about to stop.
+                return
             if origin.challenger is not link:
                 origin.challenger = link
                 origin.streak = 0
             origin.streak += 1
             # A same-zone link replaces a cross-zone parent immediately.
             is_closer = origin.parent.cross_zone and not link.cross_zone
-            if origin.streak < PARENT_STREAK and (
-                not is_closer or self._was_recently_pruned(origin, link, now)
-            ):
+            if origin.streak < PARENT_STREAK and not is_closer:
                 return
         self.set_parent(origin, link, effects)
         origin.pushed_at = now

@@ -5,9 +5,9 @@ import pytest
 
 from plumtree_quic.messages.broadcast import GraftRefused, GraftRefusedReason, Prune
 from plumtree_quic.proto.broadcast.convergence import CHECKPOINT_MESSAGES, CHECKPOINT_MS
-from plumtree_quic.proto.broadcast.trees import AVOID_S
+from plumtree_quic.proto.broadcast.trees import AVOID_S, PARENT_STREAK
 from tests.rigs.broadcast import node
-from tests.rigs.tree import LAN, ORIGIN, P, announced, gossip, grafts, ihave, up
+from tests.rigs.tree import LAN, ORIGIN, P, announced, gossip, grafts, ihave, sent, up
 
 # One message a second, so every CHECKPOINT_MESSAGES-th one is a checkpoint.
 ROUND = CHECKPOINT_MESSAGES
@@ -180,3 +180,25 @@ def test_winner_whose_pushes_are_late_is_avoided_for_a_while():
         if leaf.parent == P[1]:
             break
     assert AVOID_S < leaf.now - replaced_at <= AVOID_S + ROUND + 1
+
+
+def test_old_parent_does_not_win_back_with_the_pushes_that_were_in_flight():
+    leaf = Leaf(mesh=True, step_s=0.001)
+    leaf.race(P[1], peer_hops=1, lead_s=0.0)
+    assert leaf.parent == P[1]
+    for _ in range(2 * PARENT_STREAK):
+        leaf.push(P[0])
+    assert leaf.parent == P[1]
+    duplicate = gossip(leaf.seq, signed_at=round(1000 * leaf.now))
+    assert sent(leaf.core.receive(P[1], duplicate, leaf.now), Prune) == []
+
+
+def test_parent_is_kept_until_it_has_pushed_all_that_the_winner_announced():
+    """The winner pushes none of those, so they would wait for `graft_timeout`."""
+    leaf = Leaf(mesh=True, step_s=0.001)
+    leaf.core.receive(P[1], ihave(leaf.seq + 1, leaf.seq + 3), leaf.now)
+    parents = []
+    for _ in range(3):
+        leaf.push(P[0])
+        parents.append(leaf.parent)
+    assert parents == [P[0], P[0], P[1]]
