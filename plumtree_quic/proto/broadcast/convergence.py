@@ -3,15 +3,15 @@
 While a tree converges, a node may announce a bundle immediately instead of batching the IHAVE. The
 IHAVE then races the push from the neighbor's parent, and the neighbor grafts the winner (trees.py).
 A race costs a packet on every link, and jitter decides it between equal paths. A tree therefore
-converges for only a few bundles: when it is new, and at the two checkpoints after a change.
+converges for only a few bundles: when it is new, and at the two refresh points after a change.
 
-A checkpoint is every CHECKPOINT_MESSAGES-th message of a stream, at most once per CHECKPOINT_MS of
-signing time. All nodes thus converge on the same bundles, without coordination. They may learn of a
-change on different sides of one checkpoint, but then share the other.
+A refresh point is every REFRESH_MESSAGES-th message of a stream, at most once per REFRESH_MS of
+signing time. All nodes thus converge on the same bundles, without coordination. Two nodes may learn
+of a change on different sides of one refresh point, but then share the other.
 
 In a full mesh, only a path with fewer hops can win, so jitter cannot make a tree flap, and it
-converges at every checkpoint. Only the origin, the bridges and nodes that know of a shortcut start
-races there, so they cost nothing once the origin pushes to everyone.
+converges at every refresh point. Only the origin, the bridges and nodes that know of a shortcut
+start races there, so races cost nothing once the origin pushes to everyone.
 """
 
 from collections.abc import Iterable
@@ -26,9 +26,9 @@ from plumtree_quic.proto.broadcast.streams import CONVERGENCE_BUNDLES, Origin, S
 from plumtree_quic.proto.broadcast.trees import Trees
 
 # These bound the cost under constant churn, for slow and for fast publishers. Not tuned.
-CHECKPOINT_MESSAGES = 32
-CHECKPOINT_MS = 10_000
-# The `optimization_threshold` that turns checkpoints off.
+REFRESH_MESSAGES = 32
+REFRESH_MS = 10_000
+# The `optimization_threshold` that turns refresh points off.
 NO_OPTIMIZATION = 255
 
 
@@ -41,25 +41,25 @@ class Convergence:
     _trees: Trees
 
     def on_link_up(self, origins: Iterable[Origin]) -> None:
-        """Offer a new member of a mesh the shortest paths, without waiting for a checkpoint."""
+        """Offer a new member of a mesh the shortest paths before the next refresh point."""
         if not self._links.is_mesh:
             return
         for origin in filter(_is_zone_entry, origins):
             origin.fast_ihaves_left = max(origin.fast_ihaves_left, 1)
             origin.announced_hops = inf
 
-    def on_checkpoint(self, stream: Stream, bundle: Bundle, now: float) -> None:
-        """Handle a bundle that reaches `stream.checkpoint_seq`. Converge again if that is due."""
-        is_first = stream.checkpoint_seq == 0
-        stream.checkpoint_seq = (bundle.first // CHECKPOINT_MESSAGES + 1) * CHECKPOINT_MESSAGES
-        # The offset keeps the checkpoints of different origins apart.
-        period = (bundle.signed_at + int.from_bytes(bundle.origin[:2])) // CHECKPOINT_MS
-        if is_first or period == stream.checkpoint_period:
+    def on_refresh_point(self, stream: Stream, bundle: Bundle, now: float) -> None:
+        """Handle a bundle that reaches `stream.refresh_seq`. Converge again if that is due."""
+        is_first = stream.refresh_seq == 0
+        stream.refresh_seq = (bundle.first // REFRESH_MESSAGES + 1) * REFRESH_MESSAGES
+        # The offset keeps the refresh points of different origins apart.
+        period = (bundle.signed_at + int.from_bytes(bundle.origin[:2])) // REFRESH_MS
+        if is_first or period == stream.refresh_period:
             return
-        stream.checkpoint_period = period
+        stream.refresh_period = period
         origin = stream.origin
-        second_last_at, last_at = origin.checkpoints_at
-        origin.checkpoints_at = (last_at, now)
+        second_last_at, last_at = origin.refreshed_at
+        origin.refreshed_at = (last_at, now)
         has_changed = max(origin.changed_at, self._links.changed_at) >= second_last_at
         if self._config.optimization_threshold == NO_OPTIMIZATION:
             return
@@ -68,7 +68,7 @@ class Convergence:
         if has_changed or self._links.is_mesh:
             origin.announced_hops = inf
             origin.fast_ihaves_left = CONVERGENCE_BUNDLES
-            # An IHAVE for this bundle would overtake the checkpoint, so start with a later one.
+            # Neighbors accept offers only once they have this bundle, so start with a later one.
             origin.fast_ihave_at = now
 
     def on_bundle(self, origin: Origin, now: float) -> bool:

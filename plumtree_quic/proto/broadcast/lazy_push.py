@@ -4,6 +4,7 @@ A member gets each bundle pushed by one peer and announced by all the others, al
 enough to repair a lost push. If every IHAVE were sent within `ihave_interval`, IHAVEs and their
 acks would cost more than the pushes. So an IHAVE is one of:
 
+- immediate, while a tree converges (convergence.py decides);
 - urgent, sent within `ihave_interval`: if the peer may have no other source, or after a sign of
   failure (plumtree.py decides);
 - rotating: outside a full mesh, the links within a zone take turns, with about two turns per late

@@ -327,7 +327,7 @@ class Trees:
             return
         hops_saved = cached.hop - (entry.hop + 1)
         if origin.fast_ihaves_left and now == cached.received_at:
-            # The push was merely read first.
+            # The IHAVE and the push arrived together, which is a tie.
             self.on_offer(stream, Offer(link.peer, entry.hop, cached.hop, lead_s=0.0), now, effects)
         if (
             hops_saved > self._config.optimization_threshold
@@ -376,7 +376,7 @@ class Trees:
         self.prune(origin, parent, now, effects)
 
     def restore_parent(self, stream: Stream, now: float, effects: list[Effect]) -> None:
-        """Undo a switch to a faster path, if there was one, because the new parent refused."""
+        """Return to the previous parent, if any, because the faster one rejected the graft."""
         origin = stream.origin
         link = self._links.by_peer.get(origin.previous_parent) if origin.previous_parent else None
         if link is not None and not link.demoted:

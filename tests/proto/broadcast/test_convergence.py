@@ -4,13 +4,13 @@ import attrs
 import pytest
 
 from plumtree_quic.messages.broadcast import GraftRefused, GraftRefusedReason, Prune
-from plumtree_quic.proto.broadcast.convergence import CHECKPOINT_MESSAGES, CHECKPOINT_MS
+from plumtree_quic.proto.broadcast.convergence import REFRESH_MESSAGES, REFRESH_MS
 from plumtree_quic.proto.broadcast.trees import AVOID_S, PARENT_STREAK
 from tests.rigs.broadcast import node
 from tests.rigs.tree import LAN, ORIGIN, P, announced, gossip, grafts, ihave, sent, up
 
-# One message a second, so every CHECKPOINT_MESSAGES-th one is a checkpoint.
-ROUND = CHECKPOINT_MESSAGES
+# One message a second, so every REFRESH_MESSAGES-th one is a refresh point.
+ROUND = REFRESH_MESSAGES
 
 
 class Leaf:
@@ -47,7 +47,7 @@ class Leaf:
             self.core.advance(self.now + 0.9 * self.step_s)
         return immediate
 
-    def run_to_checkpoint(self):
+    def run_to_refresh_point(self):
         self.run(ROUND - self.seq % ROUND)
 
     def race(self, peer, *, peer_hops, hop=3, lead_s=0.02):
@@ -70,15 +70,15 @@ def test_settled_leaf_starts_no_races(mesh):
     ],
     ids=["link up", "link down", "child left", "duplicate"],
 )
-def test_tree_converges_at_the_two_checkpoints_after_a_change(change):
+def test_tree_converges_at_the_two_refresh_points_after_a_change(change):
     leaf = Leaf()
     change(leaf)
     assert leaf.run(5 * ROUND) == [4 * ROUND + 1, 5 * ROUND + 1]
 
 
-def test_fast_publisher_has_one_checkpoint_per_period_whenever_a_node_joined():
+def test_fast_publisher_has_one_refresh_point_per_period_whenever_a_node_joined():
     step_s = 0.0625
-    per_period = round(CHECKPOINT_MS / 1000 / step_s)
+    per_period = round(REFRESH_MS / 1000 / step_s)
     races = []
     for first in (1, 40, 70):
         leaf = Leaf(step_s=step_s, first=first)
@@ -88,7 +88,7 @@ def test_fast_publisher_has_one_checkpoint_per_period_whenever_a_node_joined():
     assert len(races[0]) == 4
 
 
-def test_optimization_threshold_of_255_turns_checkpoints_off():
+def test_optimization_threshold_of_255_turns_refresh_points_off():
     leaf = Leaf(config=attrs.evolve(LAN, optimization_threshold=255))
     leaf.core.link_up(P[9], leaf.now)
     assert leaf.run(3 * ROUND) == []
@@ -98,11 +98,11 @@ def test_optimization_threshold_of_255_turns_checkpoints_off():
 def test_offer_wins_only_after_a_change(is_relaying):
     leaf = Leaf()
     leaf.core.set_relaying(is_relaying)
-    leaf.run_to_checkpoint()
+    leaf.run_to_refresh_point()
     leaf.race(P[1], peer_hops=1)
     assert leaf.parent == P[0]
     leaf.core.link_up(P[9], leaf.now)
-    leaf.run_to_checkpoint()
+    leaf.run_to_refresh_point()
     leaf.race(P[1], peer_hops=1)
     assert leaf.parent == P[1]
     leaf.run(3 * ROUND)
@@ -113,7 +113,7 @@ def test_offer_wins_only_after_a_change(is_relaying):
 @pytest.mark.parametrize(("peer_hops", "wins"), [(1, True), (2, False), (3, False)])
 def test_only_fewer_hops_win_in_a_mesh(peer_hops, wins):
     leaf = Leaf(mesh=True)
-    leaf.run_to_checkpoint()
+    leaf.run_to_refresh_point()
     leaf.race(P[1], peer_hops=peer_hops)
     assert leaf.parent == (P[1] if wins else P[0])
 
@@ -121,7 +121,7 @@ def test_only_fewer_hops_win_in_a_mesh(peer_hops, wins):
 @pytest.mark.parametrize(("delay_s", "wins"), [(0.0, True), (0.001, False)])
 def test_offer_that_is_read_after_the_push_wins_only_a_tie(delay_s, wins):
     leaf = Leaf(mesh=True)
-    leaf.run_to_checkpoint()
+    leaf.run_to_refresh_point()
     leaf.core.receive(P[1], ihave(leaf.seq, hop=1), leaf.now + delay_s)
     assert leaf.parent == (P[1] if wins else P[0])
 
@@ -132,7 +132,7 @@ def test_relay_cannot_pose_as_the_origin():
     another relay next to the publisher, or the publisher itself.
     """
     leaf = Leaf(mesh=True)
-    leaf.run_to_checkpoint()
+    leaf.run_to_refresh_point()
     leaf.race(P[1], peer_hops=0, hop=2)
     assert leaf.parent == P[0]
     leaf.core.link_up(node("o"), leaf.now)
@@ -140,7 +140,7 @@ def test_relay_cannot_pose_as_the_origin():
     assert leaf.parent == node("o")
 
 
-def test_leaf_in_a_mesh_offers_a_shortcut_once_per_checkpoint():
+def test_leaf_in_a_mesh_offers_a_shortcut_once_per_refresh_point():
     leaf = Leaf(mesh=True)
     immediate = []
     for _ in range(2 * ROUND):
@@ -158,7 +158,7 @@ def test_node_at_its_limit_of_children_makes_no_offers():
 @pytest.mark.parametrize("reason", [GraftRefusedReason.FULL, GraftRefusedReason.BUSY])
 def test_old_parent_is_grafted_again_if_the_winner_refuses(reason):
     leaf = Leaf(mesh=True)
-    leaf.run_to_checkpoint()
+    leaf.run_to_refresh_point()
     leaf.race(P[2], peer_hops=1)
     effects = leaf.core.receive(P[2], GraftRefused(ORIGIN, 1, (), reason), leaf.now + 0.022)
     assert grafts(effects) == [(P[0], (), True)]
@@ -167,7 +167,7 @@ def test_old_parent_is_grafted_again_if_the_winner_refuses(reason):
 
 def test_winner_whose_pushes_are_late_is_avoided_for_a_while():
     leaf = Leaf(mesh=True)
-    leaf.run_to_checkpoint()
+    leaf.run_to_refresh_point()
     leaf.race(P[1], peer_hops=1)
     assert leaf.parent == P[1]
     leaf.core.receive(P[0], ihave(leaf.seq + 1, hop=2), leaf.now + 0.1)
@@ -175,7 +175,7 @@ def test_winner_whose_pushes_are_late_is_avoided_for_a_while():
     assert leaf.parent == P[0]
     replaced_at = leaf.now
     for _ in range(20):
-        leaf.run_to_checkpoint()
+        leaf.run_to_refresh_point()
         leaf.race(P[1], peer_hops=1)
         if leaf.parent == P[1]:
             break

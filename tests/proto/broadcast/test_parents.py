@@ -318,7 +318,7 @@ def test_early_ihave_does_not_change_a_converged_tree():
     assert me.trees.parent(ORIGIN) == P[0]
 
 
-def test_full_mesh_has_no_convergence_phase():
+def test_relay_in_a_mesh_neither_starts_nor_wins_a_race_between_equal_paths():
     me = up(6)
     grow(me)
     assert announced(me.receive(P[0], gossip(2), 1.0)) == {}
