@@ -307,8 +307,8 @@ def test_lead_below_an_eighth_of_the_rtt_is_ignored_as_jitter(lead_s):
 
 @pytest.mark.threat("member")
 def test_early_ihave_does_not_change_a_converged_tree():
-    """A member announces a message early to become a node's parent. A converged tree does not
-    change.
+    """A member announces a message early to become a node's parent. The IHAVE has no effect unless
+    the tree is converging.
     """
     me = ring()
     for seq in range(2, CONVERGENCE_BUNDLES + 2):
