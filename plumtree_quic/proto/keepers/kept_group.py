@@ -3,6 +3,7 @@
 The keeper talks to one replica at a time, its target, and follows these rules:
 
 1. Greet a new target with what earlier replicas have done, and with the marks of those that failed.
+   Greet it again if a replica that it has replaced is declared failed only later.
 2. While anything is pending, ask what is done and what the target holds. One pass over the pending
    messages can take several calls. See survey.py.
 3. Offer what the target lacks, oldest first, once gossip has had time to deliver it. Until then,
@@ -77,6 +78,7 @@ class _Session:
     """
 
     node_id: NodeId
+    added_at: float
     answer: Answer | None = None
     held: SeqSets[Process] = attrs.field(factory=SeqSets)
     covered: SeqSets[Process] = attrs.field(factory=SeqSets)
@@ -124,6 +126,7 @@ class _Visit:
         put_off_since: when it first did so, for the publishers whose messages it still refuses.
         offer: the last offer.
         is_urgent: whether the target waits for the next offer.
+        lacks_marks: whether the target must be greeted again, with the marks of a new crash.
     """
 
     target: Process
@@ -141,6 +144,7 @@ class _Visit:
     put_off_since: dict[MemberKey, float] = attrs.field(factory=dict)
     offer: Offer | None = None
     is_urgent: bool = False
+    lacks_marks: bool = False
 
     @property
     def barriers(self) -> Positions:
@@ -203,11 +207,9 @@ class KeptGroup:
             return False
         for process in sorted(self.replicas.keys() - replicas.keys()):
             self._unlifted.pop(process, None)
-            answer = self.replicas.pop(process).answer
-            if answer is not None and not answer.is_leaving:
-                self.ledger.on_crash(process, answer.announced)
+            self._on_gone(process, self.replicas.pop(process))
         for process in sorted(replicas.keys() - self.replicas.keys()):
-            self.replicas[process] = _Session(replicas[process])
+            self.replicas[process] = _Session(replicas[process], now)
             if self._visit is not None:
                 # It may take what the target has refused, and must hear of that before it starts.
                 self._visit.rotate_at = now
@@ -217,6 +219,15 @@ class KeptGroup:
         self._unheld.clear()
         self._is_stuck = False
         return True
+
+    def _on_gone(self, process: Process, session: _Session) -> None:
+        if session.answer is None or session.is_leaving:
+            return
+        self.ledger.on_crash(process, session.answer.announced)
+        # A target that ran beside the failed replica sets its own, more precise marks.
+        visit = self._visit
+        if visit and self.ledger.marks and visit.session.added_at >= session.answered_at:
+            visit.lacks_marks = True
 
     def choose(
         self, now: float, is_linked: Callable[[NodeId], bool]
@@ -245,6 +256,9 @@ class KeptGroup:
             if visit is not None and visit.barriers:
                 self._unlifted[visit.target] = None
             visit = self._visit = self._begin([each for each in ranks if ranks[each] == best], now)
+        elif visit.lacks_marks:
+            self.restart()
+            visit = self._visit
         if visit and self._needs_call(visit):
             return visit.target, visit.session.node_id
         return None
@@ -287,7 +301,7 @@ class KeptGroup:
         return FIRST_CALL_TIMEOUT_S if is_first else CALL_TIMEOUT_S
 
     def restart(self) -> None:
-        """Greet the target again, because the ledger was loaded. Only that lifts its barrier."""
+        """Greet the target again. Only that sends new marks, or lifts the barrier after loading."""
         if (visit := self._visit) is not None:
             self._visit = _Visit(visit.target, visit.session, self._newest(), visit.rotate_at)
 
@@ -312,10 +326,10 @@ class KeptGroup:
     def make_offer(
         self, target: Process, now: float, max_questions: int = MAX_QUESTIONS
     ) -> Offer | None:
-        """Return the next offer, without bundles, or None if a new target must be chosen."""
+        """Return the next offer, without bundles, or None if `choose` must be called first."""
         ledger = self.ledger
         visit = self._visit
-        if visit is None or visit.session is not self.replicas.get(target):
+        if visit is None or visit.lacks_marks or visit.session is not self.replicas.get(target):
             return None
         if not visit.questions and ledger.is_loaded:
             visit.pass_started_at = now
