@@ -3,7 +3,7 @@
 import asyncio
 import time
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import zstandard
@@ -69,7 +69,9 @@ async def test_real_timer_is_never_early_and_uses_no_asyncio_timer(monkeypatch):
 )
 async def test_table_says_when_a_turn_was_overloaded(last_at, cpu_s, per_s, caveats, monkeypatch):
     monkeypatch.setattr(run.os, "sched_getaffinity", lambda _: {0, 1})
+    monkeypatch.setattr(run, "process_cpu_s", Mock(side_effect=[1.0, 1.5]))
     process = SimpleNamespace(
+        pid=1,
         call=AsyncMock(),
         send=lambda *_, **__: None,
         receive=AsyncMock(return_value={"lost": 0, "twice": 0}),
@@ -80,6 +82,7 @@ async def test_table_says_when_a_turn_was_overloaded(last_at, cpu_s, per_s, cave
         times=AsyncMock(side_effect=[[1, 2], [1.1, last_at]]),
     )
     result = await run.broadcast(run.Case(100, count=2, rate=1), cluster)
+    assert result.publisher_us == 250_000
     assert result.per_s == per_s
     lines = report.table("a case", report.summarize({"a": [result]}, "a")).splitlines()
     assert [line.strip().partition(":")[0] for line in lines if "turns" in line] == caveats

@@ -96,7 +96,13 @@ async def test_tree_that_keeps_losing_pushes_is_reported_until_it_recovers(monke
 
         def announce(arrival, links, effects):
             tree._lazy_push(
-                arrival, links, inside.now(web), effects, is_pushed=False, is_first=False
+                arrival,
+                links,
+                inside.now(web),
+                effects,
+                is_pushed=False,
+                is_first=False,
+                announce_now=False,
             )
 
         with monkeypatch.context() as patch:

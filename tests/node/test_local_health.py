@@ -3,6 +3,7 @@
 import asyncio
 import time
 
+import attrs
 import pytest
 
 from plumtree_quic import HealthStatus, PlumtreeConfig, testing
@@ -83,6 +84,9 @@ async def test_bad_local_health_degrades_the_node(pki):
 async def test_wall_clock_step_suspects_no_member_and_keeps_links(pki, step_s):
     async with cluster(pki, "ab") as (a, b):
         driver, link_id = inside.driver(a), inside.link(a, b.id).link_id
+        # The driver subtracts the step to find out which records were valid before it.
+        machine = driver._machine
+        driver._machine = attrs.evolve(machine, wall_ms=lambda: machine.wall_ms() + 1000 * step_s)
         jump(driver, 0.0, step_s)
         await until(lambda: a.stats()["swim_slept_ms"] == 86_400_000)
         assert inside.core(a).swim.health.score > 0
