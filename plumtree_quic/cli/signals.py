@@ -4,6 +4,7 @@ The kernel discards signals for which PID 1 has not installed a handler. This mo
 before everything else, so keep its imports minimal.
 """
 
+import atexit
 import os
 import signal
 
@@ -26,6 +27,9 @@ def exit_on_signals(*, is_service: bool = False) -> None:
     for signum in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(signum) is signal.SIG_DFL:  # under nohup, SIGHUP stays ignored
             signal.signal(signum, on_signal)
+        if is_service:
+            # Python removes its handlers as it exits, so a late signal would change the exit code.
+            atexit.register(signal.signal, signum, signal.SIG_IGN)
     # Our container image starts with SIGTERM blocked, so that a signal sent during interpreter
     # startup stays pending. Unblock it now that there is a handler.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])

@@ -14,6 +14,7 @@ from plumtree_quic.admin import peercred
 from tests.rigs.other_user import IS_ROOT
 from tests.rigs.systems import MACOS, ROOT, python
 from tests.rigs.terminals import address_of, identity, started
+from tests.rigs.waiting import WAIT_S
 
 pytestmark = pytest.mark.linux
 
@@ -69,7 +70,7 @@ def test_nodes_serve_both_clients_and_every_command(files):
             os.kill(b.process.pid, signal.SIGCONT)
         assert f"`kill -CONT {b.process.pid}`" in frozen
         command("leave", *at_a)
-        assert a.end() == 0
+        assert a.process.wait(WAIT_S) == 0
 
 
 @pytest.mark.slow
