@@ -2,7 +2,6 @@
 
 import functools
 import os
-import re
 import subprocess
 import sys
 import zipfile
@@ -11,10 +10,9 @@ from pathlib import Path
 import pytest
 
 HERE = Path(__file__).parent
-RELEASES = ("0.1.0", "0.2.0", "0.3.0", "0.4.0")
-# These need aioquic 1.7, which scripts/venv installs in RELEASED_LIBRARIES. Later releases use the
-# same libraries as the version under test.
-ON_OLD_AIOQUIC = ("0.1.0", "0.2.0")
+# The version of aioquic for each release. scripts/venv installs them in RELEASED_LIBRARIES.
+AIOQUIC = {"0.1.0": "1.7.2", "0.2.0": "1.7.2", "0.3.0": "1.9.3", "0.4.0": "1.9.3", "0.5.0": "1.9.3"}
+RELEASES = tuple(AIOQUIC)
 RELEASED_LIBRARIES = Path(sys.prefix) / "compat"
 # The only environment variables that the subprocesses inherit.
 BASE_ENVIRON = {
@@ -52,14 +50,12 @@ def _unpack(release, directory):
     unpacked = directory / f"released-{release}"
     with zipfile.ZipFile(HERE / f"plumtree_quic-{release}-py3-none-any.whl") as wheel:
         wheel.extractall(unpacked)
-    path, aioquic_series = str(unpacked), "1.9"
-    if release in ON_OLD_AIOQUIC:
-        path, aioquic_series = f"{unpacked}{os.pathsep}{RELEASED_LIBRARIES}", "1.7"
+    path = f"{unpacked}{os.pathsep}{RELEASED_LIBRARIES / AIOQUIC[release]}"
     environ = BASE_ENVIRON | {"PYTHONPATH": path}
     code = "import aioquic, plumtree_quic; print(aioquic.__version__, plumtree_quic.__file__)"
     command = [sys.executable, "-c", code]
     result = subprocess.run(command, env=environ, cwd=unpacked, capture_output=True, text=True)
-    assert re.match(rf"{aioquic_series}\.\d+ {re.escape(str(unpacked))}", result.stdout), (
+    assert result.stdout.startswith(f"{AIOQUIC[release]} {unpacked}"), (
         f"run scripts/test to set up .venv: {result}"
     )
     return environ

@@ -89,7 +89,7 @@ async def test_released_node_is_too_old_for_failed_jobs(released, tmp_path, caps
         assert "too old for this command" in capsys.readouterr().err
 
 
-@since("0.2.0")
+@between("0.2.0", "0.4.0")
 async def test_released_client_sees_a_full_outbox_as_a_store_error(released, pki, tmp_path):
     async with declaring(pki, tmp_path, max_messages=MIN_MESSAGES) as node:
         await fill_outbox(node)

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from plumtree_quic.proto.keys.routes import ROUTE_TTL_S
 from plumtree_quic.wire.keys import read_grant
-from tests.compat.conftest import BASE_ENVIRON
+from tests.compat.conftest import AIOQUIC, BASE_ENVIRON, RELEASED_LIBRARIES
 from tests.compat.test_private_topics import memory_of
 from tests.rigs.hub.network import HOSTS, two_sites
 from tests.rigs.private import policy_text, read_rule
@@ -184,7 +184,9 @@ async def test_hub_of_an_older_release_relays_no_key_and_the_loss_is_reported(st
     with zipfile.ZipFile(ROOT / "tests/compat/plumtree_quic-0.3.0-py3-none-any.whl") as wheel:
         wheel.extractall(tmp_path / "released")
     hub, east, west = await start(
-        hub_path=[tmp_path / "released"], has_store=False, message_cache_ttl=8.0
+        hub_path=[tmp_path / "released", RELEASED_LIBRARIES / AIOQUIC["0.3.0"]],
+        has_store=False,
+        message_cache_ttl=8.0,
     )
     assert (await hub.call("source")).startswith(str(tmp_path / "released"))
     for publisher in (east, west):
