@@ -616,7 +616,11 @@ ALSO = (
     ),
     ("plumtree_quic/net/engine/aioquic/keys.py", ">= limits.KEY_UPDATE_S", ">= 1e9"),
     ("plumtree_quic/net/engine/aioquic/keys.py", ">= limits.KEY_UPDATE_PACKETS", ">= 1 << 60"),
-    ("plumtree_quic/net/engine/aioquic/engine.py", "queue.sort(key=_STREAM_ID)", "pass"),
+    (
+        "plumtree_quic/net/engine/aioquic/engine.py",
+        "key=_STREAM_ID)",
+        "key=_STREAM_ID, reverse=True)",
+    ),
     (
         "plumtree_quic/net/engine/aioquic/engine.py",
         "if self.ack_only_packets >= ACK_ONLY_PACKETS_PER_PING:",

@@ -112,8 +112,8 @@ class Flow:
         self._ack_at = None
         line.at(line.now, self._send)
 
-    def _probe(self):
-        self._probes += 1
+    def _probe(self, count=1):
+        self._probes += count
 
     def _may_send(self):
         in_flight = self.loss.bytes_in_flight + PACKET_BYTES

@@ -116,7 +116,7 @@ class Evil(QuicConnection):
     def _initialize(self, peer_cid):
         super()._initialize(peer_cid)
         for epoch in self._crypto_buffers:
-            self._crypto_buffers[epoch] = Buffer(capacity=1 << 17)
+            self._crypto_buffers[epoch] = output_buffer()
         self.tls.__class__ = EvilContext
         self.tls.patches = self._patches
         self.tls._request_client_certificate = self._asks and not self._is_client
@@ -318,6 +318,15 @@ def datagram_frame(data):
     return b"\x31" + encode_uint_var(len(data)) + data
 
 
+def output_buffer():
+    """Return a buffer for aioquic's `push_` functions. In 1.9, buffers do not grow."""
+    return tls.BufferWriter() if hasattr(tls, "BufferWriter") else Buffer(capacity=1 << 17)
+
+
+def written_to(buf):
+    return buf.data if isinstance(buf, Buffer) else bytes(buf)
+
+
 def header_of(datagram):
     """Parse the header of the first packet in `datagram`."""
     return pull_quic_header(Buffer(data=datagram), host_cid_length=CID_BYTES)
@@ -416,8 +425,8 @@ def parameters(**changes):
         for name, value in changes.items():
             assert hasattr(announced, name)
             setattr(announced, name, value)
-        buf = Buffer(capacity=4096)
+        buf = output_buffer()
         push_quic_transport_parameters(buf, announced)
-        context.handshake_extensions[0] = (kind, buf.data)
+        context.handshake_extensions[0] = (kind, written_to(buf))
 
     return arm

@@ -13,7 +13,7 @@ from types import CodeType
 
 from plumtree_quic.errors import ConfigError
 
-TESTED_AIOQUIC_VERSION = "1.9.3"
+TESTED_AIOQUIC_VERSION = "1.10.0"
 INSTALL_HINT = f"install the tested version: pip install aioquic=={TESTED_AIOQUIC_VERSION}"
 
 # For a module, the names that we use. For a class, the private names that we use, and the public

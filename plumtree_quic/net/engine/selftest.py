@@ -36,7 +36,7 @@ _ACCEPTOR = ("192.0.2.2", 2)
 _DOMAIN = "selftest"
 _MAX_ROUND_TRIPS = 20
 _MIN_VERSION = (1, 9, 3)
-_FIRST_UNSUPPORTED_VERSION = (1, 10, 0)
+_FIRST_UNSUPPORTED_VERSION = (1, 11, 0)
 # The acceptor's settings for each variant, keyed by the phrase used in error messages. Accepting
 # only P-256 forces a HelloRetryRequest, because the first ClientHello has no P-256 key share.
 _VARIANTS = {
@@ -81,8 +81,8 @@ def _check_version(version: str) -> None:
         if _MIN_VERSION <= release < _FIRST_UNSUPPORTED_VERSION and not is_prerelease:
             return
     raise ConfigError(
-        f"aioquic {version} is installed; plumtree-quic needs at least 1.9.3 and below 1.10: "
-        "pip install 'aioquic>=1.9.3,<1.10'"
+        f"aioquic {version} is installed; plumtree-quic needs at least 1.9.3 and below 1.11: "
+        "pip install 'aioquic>=1.9.3,<1.11'"
     )
 
 

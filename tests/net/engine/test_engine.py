@@ -416,6 +416,20 @@ def test_lost_mtu_probe_is_not_treated_as_congestion():
 
 
 @pytest.mark.aioquic
+def test_probe_timeout_counts_as_one_loss():
+    pair = good_pair().run(1.0)
+    dialer = pair.dialer
+    dialer.set_packet_size(1452)
+    dialer.send_stream_data(2, bytes(10_000))
+    dialer.datagrams_to_send(pair.now)
+    for timeouts in (1, 2):
+        now = dialer.get_timer()
+        dialer.handle_timer(now)
+        assert dialer.datagrams_to_send(now)
+        assert (dialer.path().lost, dialer.large_losses) == (timeouts, timeouts)
+
+
+@pytest.mark.aioquic
 def test_consecutive_large_losses_are_counted_until_one_arrives():
     blocked = True
     pair = good_pair(

@@ -42,8 +42,10 @@ from tests.rigs.evil_quic import (
     header_of,
     huge_rsa,
     junk_signer,
+    output_buffer,
     sends_chain,
     signs_with,
+    written_to,
 )
 from tests.rigs.handshakes import (
     PKI,
@@ -131,7 +133,7 @@ def test_self_test_fails_if_a_hook_is_not_called(hook, monkeypatch):
 
 @pytest.mark.aioquic
 @pytest.mark.parametrize(
-    "version", ["1.7.2", "1.9.2", "1.9.3rc1", "1.10.0.dev1", "1.10.0", "2.0", "unknown", ""]
+    "version", ["1.7.2", "1.9.2", "1.9.3rc1", "1.11.0.dev1", "1.11.0", "2.0", "unknown", ""]
 )
 def test_unsupported_aioquic_version_is_rejected(version, monkeypatch):
     selftest.self_test.cache_clear()
@@ -149,7 +151,7 @@ def test_python_without_assertions_is_rejected():
 
 
 @pytest.mark.aioquic
-@pytest.mark.parametrize("version", ["1.9.4rc1", "1.9.3.post1", "1.9.4+debian", "1.9.10.dev2"])
+@pytest.mark.parametrize("version", ["1.9.4rc1", "1.9.3.post1", "1.9.4+debian", "1.10.1.dev2"])
 def test_aioquic_version_with_a_suffix_is_accepted(version, monkeypatch):
     selftest.self_test.cache_clear()
     monkeypatch.setattr("aioquic.__version__", version)
@@ -611,12 +613,11 @@ def test_malformed_certificates_are_rejected_on_the_wire(evil_is, kind):
 @both_roles
 def test_malformed_certificate_message_is_rejected(evil_is):
     def break_length(original, buf, certificate):
-        start = buf.tell()
-        original(buf, certificate)
-        end = buf.tell()
-        buf.seek(start + 4)
-        buf.push_uint8(200)  # the length of the request context
-        buf.seek(end)
+        intact = output_buffer()
+        original(intact, certificate)
+        message = bytearray(written_to(intact))
+        message[4] = 200  # the length of the request context
+        buf.push_bytes(bytes(message))
 
     patches = {"push_certificate": break_length}
     outcome = handshake_with(PKI.node("evil"), evil_is=evil_is, patches=patches)

@@ -11,7 +11,16 @@ from plumtree_quic.errors import ConfigError
 from plumtree_quic.net.engine import EngineSettings, selftest
 from plumtree_quic.net.engine.aioquic.tls import MutualTlsContext
 from tests.rigs import engines
-from tests.rigs.evil_quic import Initials, Pair, crypto_frame, header_of, parameters, signs_with
+from tests.rigs.evil_quic import (
+    Initials,
+    Pair,
+    crypto_frame,
+    header_of,
+    output_buffer,
+    parameters,
+    signs_with,
+    written_to,
+)
 from tests.rigs.handshakes import PKI, good_pair, handshake_with, our_acceptor, our_dialer
 from tests.rigs.pki import Pki, make_key, utc
 from tests.rigs.virtual_net import Net
@@ -123,10 +132,10 @@ def test_on_path_downgrade_of_the_key_exchange_fails_the_handshake():
     header = header_of(pair.dialer.datagrams_to_send(pair.now)[0][0])
     changed = tls.pull_client_hello(tls.Buffer(data=hello))
     del changed.key_share[0], changed.supported_groups[0]
-    buf = tls.Buffer(capacity=1_200)
+    buf = output_buffer()
     tls.push_client_hello(buf, changed)
     forged = Initials(header.destination_cid, from_dialer=True).packet(
-        crypto_frame(buf.data), to=header.destination_cid, source=header.source_cid, number=0
+        crypto_frame(written_to(buf)), to=header.destination_cid, source=header.source_cid, number=0
     )
     pair.deliver(forged, to="acceptor")
     pair.run(5.0)

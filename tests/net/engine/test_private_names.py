@@ -230,7 +230,7 @@ def test_renaming_any_aioquic_name_is_noticed(monkeypatch):
                         rename_in_module(patch, module_name, name)
             else:
                 patch.delattr(resolve(owner), name)
-            with pytest.raises(ConfigError, match=rf"\.{name}, .* pip install aioquic==1\.9\.3$"):
+            with pytest.raises(ConfigError, match=rf"\.{name}, .* pip install aioquic==1\.10\.0$"):
                 check_aioquic_names()
 
 
@@ -311,14 +311,14 @@ def copy_bytecode(package, directory, *, rename=None):
 )
 def test_node_starts_only_with_unchanged_names(start_node, tmp_path, name):
     copy_bytecode("aioquic", tmp_path, rename=name)
-    expected = "^started" if name is None else rf"lacks aioquic\S*\.{name}, .* aioquic==1\.9\.3$"
+    expected = "^started" if name is None else rf"lacks aioquic\S*\.{name}, .* aioquic==1\.10\.0$"
     assert re.search(expected, start_node())
 
 
 @pytest.mark.parametrize("name", rest_slow(["peer_certificates", "delivery_handlers"]))
 def test_renamed_public_name_fails_the_self_test(start_node, tmp_path, name):
     copy_bytecode("aioquic", tmp_path, rename=name)
-    assert re.search(rf"self-test failed .*{name}.* aioquic==1\.9\.3$", start_node())
+    assert re.search(rf"self-test failed .*{name}.* aioquic==1\.10\.0$", start_node())
 
 
 def test_qh3_is_used_without_its_source_files(start_node, tmp_path):

@@ -3,7 +3,7 @@
 Our TLS context checks the peer's certificate. Flow control windows and stream limits have a fixed
 size, handshake buffers and internal tables are bounded, and close reasons are sanitized.
 
-Only this package uses the private API of aioquic 1.9. net/engine/private_names.py lists the names
+Only this package uses the private API of aioquic. net/engine/private_names.py lists the names
 that it relies on, and a node checks at startup that they exist.
 """
 
@@ -69,6 +69,7 @@ class GuardedConnection(quic.QuicConnection):
     `lanes` holds our outgoing streams, ordered by stream ID.
     """
 
+    _crypto_buffers: Any
     _events: Any
     _loss: Any
 
@@ -101,8 +102,10 @@ class GuardedConnection(quic.QuicConnection):
 
     def _initialize(self, peer_cid: bytes) -> None:
         super()._initialize(peer_cid)
-        # aioquic's 16 KiB buffer is too small for a 16 KiB chain plus the other messages.
-        self._crypto_buffers[tls.Epoch.HANDSHAKE] = Buffer(capacity=MAX_FLIGHT_BYTES)
+        buffer_type: Any = type(self._crypto_buffers[tls.Epoch.HANDSHAKE])
+        if hasattr(buffer_type, "capacity"):
+            # aioquic 1.9's fixed 16 KiB are too few for a 16 KiB chain plus the other messages.
+            self._crypto_buffers[tls.Epoch.HANDSHAKE] = buffer_type(capacity=MAX_FLIGHT_BYTES)
         MutualTlsContext.install(self.tls, self._policy, self._settings.key_exchanges)
 
     def _replenish_connection_ids(self) -> None:

@@ -7,7 +7,8 @@ late ACK for a packet declared lost reveals reordering. From then on only the ti
 """
 
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from aioquic import tls
@@ -46,6 +47,7 @@ class SentPacket:
     epoch = tls.Epoch.ONE_RTT
     packet_type = QuicPacketType.ONE_RTT
     is_crypto_packet = False
+    is_mtu_probe = False
 
     packet_number: int
     sent_time: float
@@ -220,9 +222,15 @@ class Recovery(QuicPacketRecovery):
 
     def on_first_flight_rejected(self, *, now: float) -> None:
         """Discard the first flight after a Retry, without counting it as lost."""
-        lost_before = self.lost
-        super().on_first_flight_rejected(now=now)
-        self.lost = lost_before
+        with self.not_counting_losses():
+            super().on_first_flight_rejected(now=now)
+
+    @contextmanager
+    def not_counting_losses(self) -> Iterator[None]:
+        """Leave the packets that are declared lost in this block out of both counters."""
+        counters = (self.lost, self.large_losses)
+        yield
+        self.lost, self.large_losses = counters
 
     def _detect_spurious_losses(self, ranges: list[range], now: float) -> None:
         for number, (window_at_loss, expires_at) in tuple(self._recent_losses.items()):

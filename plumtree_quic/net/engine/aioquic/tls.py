@@ -9,7 +9,7 @@ overridden here, or accepts an invalid certificate, `selftest.self_test` refuses
 import datetime
 import hmac
 from collections.abc import Sequence
-from typing import NoReturn, cast
+from typing import Any, NoReturn, TypeAlias, cast
 
 from aioquic import tls
 from aioquic.buffer import Buffer
@@ -45,6 +45,9 @@ ALPN_1_2 = "plumtree-quic/1.2"
 """Signals that a node supports wire version 1.2, and therefore all node ID formats."""
 ALPN_INSPECT = "plumtree-quic/1.2-look"
 """Like ALPN_1_2, but the client only reads the server's first frame (the Hello), then closes."""
+
+# A Buffer in aioquic 1.9, and a bytearray subclass in 1.10.
+_OutputBuffer: TypeAlias = Any
 
 _SIGNATURE_ALGORITHMS = [
     tls.SignatureAlgorithm.ECDSA_SECP256R1_SHA256,
@@ -123,7 +126,7 @@ class MutualTlsContext(tls.Context):
 
     # --- step 1: messages -----------------------------------------------------------------------
 
-    def handle_message(self, input_data: bytes, output_buf: dict[tls.Epoch, Buffer]) -> None:
+    def handle_message(self, input_data: bytes, output_buf: dict[tls.Epoch, _OutputBuffer]) -> None:
         """Process handshake data, converting every error into a TLS alert."""
         try:
             super().handle_message(input_data, output_buf)
@@ -147,7 +150,7 @@ class MutualTlsContext(tls.Context):
             self._fail(CheckFailed(step, Alert.INTERNAL_ERROR, "internal error", detail))
 
     def _handle_reassembled_message(
-        self, message_type: int, input_buf: Buffer, output_buf: dict[tls.Epoch, Buffer]
+        self, message_type: int, input_buf: Buffer, output_buf: dict[tls.Epoch, _OutputBuffer]
     ) -> None:
         if _LEVEL_BY_STATE.get(self.state) is not self.level:
             raise CheckFailed(Step.MESSAGES, Alert.UNEXPECTED_MESSAGE, "wrong encryption level")
@@ -170,16 +173,16 @@ class MutualTlsContext(tls.Context):
 
     # --- key exchange: aioquic does not record the negotiated group -------------------------------
 
-    def _client_handle_hello(self, input_buf: Buffer, output_buf: Buffer) -> None:
+    def _client_handle_hello(self, input_buf: Buffer, output_buf: _OutputBuffer) -> None:
         super()._client_handle_hello(input_buf, output_buf)
         self._record_key_exchange(input_buf.data)
 
     def _server_handle_hello(
-        self, input_buf: Buffer, initial_buf: Buffer, handshake_buf: Buffer
+        self, input_buf: Buffer, initial_buf: _OutputBuffer, handshake_buf: _OutputBuffer
     ) -> None:
-        start = initial_buf.tell()
+        start = len(_written_to(initial_buf))
         super()._server_handle_hello(input_buf, initial_buf, handshake_buf)
-        self._record_key_exchange(initial_buf.data[start:])
+        self._record_key_exchange(_written_to(initial_buf)[start:])
 
     def _record_key_exchange(self, server_hello: bytes) -> None:
         key_share = tls.pull_server_hello(Buffer(data=server_hello)).key_share
@@ -278,13 +281,13 @@ class MutualTlsContext(tls.Context):
 
     # --- step 13: no step was skipped -------------------------------------------------------------
 
-    def _client_handle_finished(self, input_buf: Buffer, output_buf: Buffer) -> None:
+    def _client_handle_finished(self, input_buf: Buffer, output_buf: _OutputBuffer) -> None:
         verify_data = self._get_key_schedule().finished_verify_data(self._dec_key or b"")
         self._check_finished(input_buf, verify_data)
         super()._client_handle_finished(input_buf, output_buf)
         self._mark_passed(Step.FINISHED)
 
-    def _server_handle_finished(self, input_buf: Buffer, output_buf: Buffer) -> None:
+    def _server_handle_finished(self, input_buf: Buffer, output_buf: _OutputBuffer) -> None:
         self._check_finished(input_buf, self._expected_verify_data)
         super()._server_handle_finished(input_buf, output_buf)
         self._mark_passed(Step.FINISHED)
@@ -349,6 +352,11 @@ class TlsSummary:
             context.peer_certificates,
             context.key_exchange,
         )
+
+
+def _written_to(buffer: _OutputBuffer) -> bytes:
+    """Return the contents of one of aioquic's output buffers."""
+    return buffer.data if isinstance(buffer, Buffer) else bytes(buffer)
 
 
 def _signature_schemes_for(key: object) -> tuple[int, ...]:
