@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 from plumtree_quic import structs
 from plumtree_quic.observe.health import NodeSnapshot
+from plumtree_quic.security.pki.identity import is_not_yet_valid
 
 # How long a node with no links stays unready. At startup, allow time for a group of nodes to start.
 # After losing the last link, allow time for a network switch to reboot. Not measured.
@@ -25,7 +26,7 @@ def evaluate_readiness(snapshot: NodeSnapshot) -> tuple[str, ...]:
 
 
 def _certificate(snapshot: NodeSnapshot) -> Iterator[str]:
-    if snapshot.utc_now < snapshot.not_before:
+    if is_not_yet_valid(snapshot.not_before, snapshot.utc_now):
         yield f"this node's certificate is not valid before {snapshot.not_before}"
     if snapshot.utc_now > snapshot.not_after:
         yield f"this node's certificate expired at {snapshot.not_after}"

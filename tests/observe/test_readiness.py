@@ -78,3 +78,9 @@ def test_isolation_is_measured_from_the_last_link():
     assert tracker.update(1, 20.0) == 0.0
     assert tracker.update(0, 21.0) == 1.0
     assert tracker.was_linked
+
+
+@pytest.mark.parametrize(("ahead_s", "is_ready"), [(1, True), (60, True), (61, False)])
+def test_new_certificate_is_allowed_the_clock_skew_of_handshakes(ahead_s, is_ready):
+    snapshot = attrs.evolve(CONNECTED, not_before=NOW + datetime.timedelta(seconds=ahead_s))
+    assert (evaluate_readiness(snapshot) == ()) == is_ready

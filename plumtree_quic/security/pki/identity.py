@@ -305,8 +305,7 @@ def choose_chain(
     check_issuer_keys(chain)
     if now > leaf.not_valid_after_utc:
         raise CheckFailed(Step.DATES, Alert.CERTIFICATE_EXPIRED, "certificate expired")
-    # Compare the difference: subtracting the grace period from a date in year 1 would overflow.
-    if leaf.not_valid_before_utc - now > NOT_BEFORE_GRACE:
+    if is_not_yet_valid(leaf.not_valid_before_utc, now):
         raise CheckFailed(Step.DATES, Alert.CERTIFICATE_EXPIRED, "certificate not yet valid")
     paths = paths_of(leaf, chain, anchors)
     when = max(now, leaf.not_valid_before_utc)
@@ -318,6 +317,12 @@ def choose_chain(
             problem = best.date_problem(now, when) or best.problem
         raise CheckFailed(Step.CHAIN, Alert.UNKNOWN_CA, "no path to a trusted CA", problem)
     return choice
+
+
+def is_not_yet_valid(not_before: datetime.datetime, now: datetime.datetime) -> bool:
+    """Return whether `not_before` is further in the future than clock skew can explain."""
+    # Compare the difference: subtracting the grace period from a date in year 1 would overflow.
+    return not_before - now > NOT_BEFORE_GRACE
 
 
 def paths_of(
