@@ -50,6 +50,7 @@ from plumtree_quic.security.pki.identity import (
     check_chain,
     check_key,
     choose_chain,
+    is_not_yet_valid,
     parse_identity,
     public_key_of,
 )
@@ -150,8 +151,8 @@ def renew(out: str, days: int | None, crl: bool, names: tuple[str, ...]) -> None
 
     Each certificate keeps its identity and gets a new key of the same type. The files keep their
     mode and owner, and running nodes load them in about a second. The previous certificate stays
-    valid until it expires, and `certs revoke NAME` no longer applies to it. If its key may have
-    leaked, revoke it instead, and then reissue it with `certs --force NAME`.
+    valid until it expires. If its key may have leaked, revoke NAME instead, and then reissue it
+    with `certs --force NAME`.
 
     An expired certificate can be renewed. If any NAME is unknown or revoked, nothing is renewed.
     """
@@ -185,19 +186,22 @@ def revoke(out: str, days: int, names: tuple[str, ...]) -> None:
     Nodes started with --crl DIR/ca.crl check the file once per second. They disconnect revoked
     nodes and reject their connections and signatures. Entries are never removed.
 
-    Only the certificate now in DIR/NAME.crt is revoked. To replace a certificate, revoke it first:
-    reissuing NAME with --force or `certs renew` leaves the previous one valid until it expires. To
-    revoke a previous one, save a copy of it as DIR/NAME-old.crt, and revoke NAME-old. If you have
-    no copy, deny the identity in the nodes' policy file.
+    Every unexpired certificate of NAME is revoked, including those that `certs renew` or --force
+    replaced. They are recorded in DIR/ca.index, except by releases before 0.6.0.
+
+    To revoke a single certificate, or an unrecorded one, save a copy of it as DIR/NAME-old.crt, and
+    revoke NAME-old. If you have no copy, deny the identity in the nodes' policy file.
 
     The CRL expires after --days. Renew it with `certs renew --crl`, or by passing --out without any
     names. Requires the CA key, DIR/ca.key.
     """
-    path = DevCa.open(out).revoke(*names, days=days)
+    ca = DevCa.open(out)
+    path = ca.revoke(*names, days=days)
     click.echo(f"{Path(out, path.name)}: {'revoked ' + ', '.join(names) if names else 'renewed'}")
-    if names:
+    if uncertain := [name for name in names if not ca.has_full_record(name)]:
         click.echo(
-            "note: this does not revoke earlier certificates that renew or --force replaced; "
+            f"warning: earlier certificates of {', '.join(uncertain)} may still be valid, because "
+            "a release before 0.6.0 has used this CA or its ca.index was lost; "
             "see `certs revoke --help`",
             err=True,
         )
@@ -368,7 +372,7 @@ def _format_validity(cert: x509.Certificate) -> str:
     remaining = cert.not_valid_after_utc - now
     if remaining < datetime.timedelta():
         state = "EXPIRED"
-    elif now < cert.not_valid_before_utc:
+    elif is_not_yet_valid(cert.not_valid_before_utc, now):
         state = "NOT YET VALID"
     elif remaining.days:
         state = f"{remaining.days} days left"

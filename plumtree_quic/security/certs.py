@@ -2,6 +2,7 @@
 
 import contextlib
 import datetime
+import logging
 import os
 import shlex
 from collections.abc import Iterator
@@ -18,6 +19,7 @@ from plumtree_quic import structs
 from plumtree_quic.errors import ConfigError, CredentialsError, Diagnostic
 from plumtree_quic.ids import NodeId
 from plumtree_quic.security.ca_directory import locked, write_files
+from plumtree_quic.security.ca_index import CaIndex
 from plumtree_quic.security.pki.credentials import (
     PrivateKey,
     QuicConfig,
@@ -31,6 +33,8 @@ from plumtree_quic.security.pki.identity import public_key_of
 from plumtree_quic.security.pki.key_usage import key_usage
 
 __all__ = ["CA_DAYS", "KEY_TYPES", "LEAF_DAYS", "MAX_DAYS", "DevCa", "Issued", "check_name"]
+
+logger = logging.getLogger("plumtree_quic.security")
 
 KEY_TYPES = ("p256", "p384", "ed25519", "rsa")
 LEAF_DAYS = 365
@@ -70,7 +74,7 @@ class DevCa:
     """A development CA, stored in `directory` as ``ca.crt`` and ``ca.key``.
 
     Its key is P-256. Its certificate names the trust domain as ``URI:spiffe://<trust-domain>``
-    (SPIFFE X509-SVID, section 4.2).
+    (SPIFFE X509-SVID, section 4.2). It records the certificates that it issues in ``ca.index``.
 
     Processes and threads that use one directory take turns. A key and its certificate are replaced
     together, and keep their mode and owner.
@@ -113,7 +117,8 @@ class DevCa:
                 hint = "use that CA, or choose another directory for a new one"
                 raise CredentialsError(f"{existing} exists; {hint}")
             ca = cls.make(directory, trust_domain, days)
-            write_files(directory, {"ca.key": _key_pem(ca._key), "ca.crt": ca.pem})
+            files = {"ca.key": _key_pem(ca._key), "ca.crt": ca.pem}
+            write_files(directory, CaIndex(ca.cert).files() | files)
         ca._is_stored = True
         return ca
 
@@ -256,14 +261,17 @@ class DevCa:
 
         Raises:
             ConfigError: The name, key type or number of days is invalid.
-            CredentialsError: A file cannot be written, or it exists and `force` is not set.
+            CredentialsError: ca.index is unusable, a file cannot be written, or it exists and
+                `force` is not set.
         """
         with self._locked():
             node_id = self.check_issue(name, force=force)
             _check_days(days)
             key = _generate_key(key_type)
             cert = self._sign(_node_template(node_id), key, days)
-            write_files(self.directory, _pair_files(name, cert, key))
+            index = self._read_index(name)
+            index.add(cert)
+            write_files(self.directory, index.files() | _pair_files(name, cert, key))
         return Issued(node_id, *self._paths(name), cert.not_valid_after_utc)
 
     def renew(self, *names: str, days: int | None = None) -> list[Issued]:
@@ -280,7 +288,7 @@ class DevCa:
         Raises:
             ConfigError: A name or the number of days is invalid.
             CredentialsError: A certificate is missing, revoked, from another CA or without its key,
-                the CRL is unusable, or a file cannot be written.
+                the CRL or ca.index is unusable, or a file cannot be written.
         """
         if days is not None:
             _check_days(days)
@@ -288,20 +296,24 @@ class DevCa:
         renewed = []
         with self._locked():
             crl = self._read_crl()
+            index = CaIndex.read(self.directory, self.cert)
             for name in dict.fromkeys(names):
                 node_id, previous = self._read_renewable(name, crl)
                 key = _generate_key_like(previous)
                 lifetime = previous.not_valid_after_utc - previous.not_valid_before_utc
                 cert = self._sign(_renewal_template(previous), key, days or _whole_days(lifetime))
+                index.add_existing(previous, name)
+                index.add(cert, name)
                 files |= _pair_files(name, cert, key)
                 renewed.append(Issued(node_id, *self._paths(name), cert.not_valid_after_utc))
-            write_files(self.directory, files)
+            write_files(self.directory, index.files() | files)
         return renewed
 
     def issue_pem(self, name: str) -> tuple[bytes, bytes]:
         """Return a new certificate and key for `name` as PEM, without writing them.
 
-        `name` can also be the full path of an identity, such as ``/ns/prod/sa/api``.
+        `name` can also be the full path of an identity, such as ``/ns/prod/sa/api``. A stored CA
+        records the certificate for `revoke`, and logs a warning if it cannot.
         """
         path = name
         if not name.startswith("/"):
@@ -310,19 +322,31 @@ class DevCa:
         node_id = NodeId.parse(f"spiffe://{self.trust_domain}{path}").identity
         key = _generate_key("p256")
         cert = self._sign(_node_template(node_id), key, LEAF_DAYS)
+        if self._is_stored:
+            try:
+                with self._locked():
+                    index = CaIndex.read(self.directory, self.cert)
+                    index.add(cert, name)
+                    write_files(self.directory, index.files())
+            except CredentialsError as error:
+                message = "the new certificate of %s is unrecorded, so keep a copy to revoke it: %s"
+                logger.warning(message, name, error, extra={"event": "credentials.warning"})
         return cert.public_bytes(serialization.Encoding.PEM), _key_pem(key)
 
     def revoke(self, *names: str, days: int = CRL_DAYS) -> Path:
         """Add the certificates of `names` to the CRL, ``ca.crl``, and return its path.
 
+        This revokes NAME.crt and every unexpired certificate recorded for that name, including
+        those that were replaced. See `has_full_record`.
+
         Args:
-            names: Nodes whose NAME.crt was issued by this CA. If empty, the CRL is just renewed.
+            names: Nodes that have a certificate from this CA. If empty, the CRL is just renewed.
             days: The time until the CRL's nextUpdate, 1 to 3650.
 
         Raises:
             ConfigError: A name or the number of days is invalid.
-            CredentialsError: A certificate is missing or from another CA, or the CRL cannot be read
-                or written.
+            CredentialsError: A name is unknown, its certificate is from another CA, ca.index is
+                unusable, or the CRL cannot be read or written.
         """
         _check_days(days)
         path = self.directory / "ca.crl"
@@ -331,18 +355,21 @@ class DevCa:
         with self._locked(), locked(crl_directory):
             crl = self._read_crl()
             for name in names:
-                check_name(name)
-                try:
-                    serial = self._read_certificate(name).serial_number
-                except CredentialsError as error:
-                    raise CredentialsError(
-                        f"{Diagnostic(error).problem}; nothing was revoked: check the name and "
-                        "--out, or restore that file from the node's copy"
-                    ) from None
-                entry = x509.RevokedCertificateBuilder().serial_number(serial)
-                crl.entries.setdefault(serial, entry.revocation_date(_now()).build())
+                for serial in self._serials_to_revoke(name):
+                    entry = x509.RevokedCertificateBuilder().serial_number(serial)
+                    crl.entries.setdefault(serial, entry.revocation_date(_now()).build())
             write_files(self.directory, {path.name: self._sign_crl(crl, days) + crl.other_crls})
         return path
+
+    def has_full_record(self, name: str) -> bool:
+        """Return whether `revoke` knows of every certificate issued to `name`.
+
+        It may not if a release before 0.6.0 has used the CA, or ``ca.index`` was lost. Raises
+        ConfigError if the name is invalid, and CredentialsError if that file is unusable.
+        """
+        check_name(name)
+        with self._locked():
+            return self._read_index(name).is_complete
 
     def renew_crl(self, *, days: int | None = None) -> Path:
         """Renew ``ca.crl`` with the same entries, or create an empty CRL. Return its path.
@@ -402,6 +429,28 @@ class DevCa:
         except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
             raise CredentialsError(f"{path} was not issued by this CA") from None
         return cert
+
+    def _read_index(self, name: str) -> CaIndex:
+        """Return the index, including NAME.crt if this CA issued it."""
+        index = CaIndex.read(self.directory, self.cert)
+        if os.path.isfile(self._paths(name)[0]):
+            with contextlib.suppress(CredentialsError):
+                index.add_existing(self._read_certificate(name))
+        return index
+
+    def _serials_to_revoke(self, name: str) -> list[int]:
+        check_name(name)
+        # A node with a slow clock still accepts a certificate that has just expired.
+        serials = CaIndex.read(self.directory, self.cert).unexpired(name, _now() - _BACKDATE)
+        if serials and not os.path.exists(self._paths(name)[0]):
+            return serials
+        try:
+            return [*serials, self._read_certificate(name).serial_number]
+        except CredentialsError as error:
+            raise CredentialsError(
+                f"{Diagnostic(error).problem}; nothing was revoked: check the name and "
+                "--out, or restore that file from the node's copy"
+            ) from None
 
     def _read_renewable(self, name: str, crl: _CrlContents) -> tuple[NodeId, x509.Certificate]:
         check_name(name)

@@ -34,7 +34,7 @@ def one_line(text):
 
 def test_one_command_creates_a_ca_and_certificates(out, capsys):
     assert run(["certs", "--out", str(out), "a", "b"]) == 0
-    assert names(out) == ["a.crt", "a.key", "b.crt", "b.key", "ca.crt", "ca.key"]
+    assert names(out) == ["a.crt", "a.key", "b.crt", "b.key", "ca.crt", "ca.index", "ca.key"]
     for name in ("a", "b", "ca"):
         assert stat.S_IMODE((out / f"{name}.key").stat().st_mode) == 0o600
     assert "spiffe://dev/node/a" in capsys.readouterr().out
@@ -45,7 +45,7 @@ def test_one_command_creates_a_ca_and_certificates(out, capsys):
 def test_default_directory_is_certs_dev(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert run(["certs", "a"]) == 0
-    assert names(tmp_path / "certs" / "dev") == ["a.crt", "a.key", "ca.crt", "ca.key"]
+    assert names(tmp_path / "certs" / "dev") == ["a.crt", "a.key", "ca.crt", "ca.index", "ca.key"]
 
 
 def test_second_run_reuses_the_ca(out):
@@ -184,7 +184,7 @@ def test_revoke_only_adds_certificates_to_the_crl(out, capsys):
     assert run(["certs", "revoke", "--out", str(out), "b", "a"]) == 0
     assert [revoked(out, name) for name in "abc"] == [True, True, False]
     assert names(out) == sorted(
-        ["ca.crl", "ca.crt", "ca.key"]
+        ["ca.crl", "ca.crt", "ca.index", "ca.key"]
         + [f"{name}.{kind}" for name in "abc" for kind in ("crt", "key")]
     )
 
@@ -248,7 +248,7 @@ def test_revoke_usage_error_is_one_line(out, capsys, arguments):
 def test_revoke_help_explains_the_workflow(capsys):
     assert run(["certs", "revoke", "--help"]) == 0
     text = " ".join(capsys.readouterr().out.split())
-    for expected in ("--crl DIR/ca.crl", "revoke it first: reissuing NAME", "--days"):
+    for expected in ("--crl DIR/ca.crl", "Every unexpired certificate of NAME", "--days"):
         assert expected in text
 
 

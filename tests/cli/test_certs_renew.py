@@ -1,4 +1,4 @@
-"""`certs renew`, and the advice that `certs` gives about a damaged or expired CA."""
+"""`certs renew`, revoking replaced certificates, and the advice about a damaged or expired CA."""
 
 import datetime
 import shlex
@@ -106,14 +106,76 @@ def test_crl_renewal_keeps_entries_and_lifetime(capsys):
     assert (crl.next_update_utc - crl.last_update_utc).days == 7
 
 
-def test_revoke_explains_how_to_revoke_a_replaced_certificate(capsys):
+def serial(name):
+    return x509.load_pem_x509_certificate((OUT / f"{name}.crt").read_bytes()).serial_number
+
+
+def revoked_serials():
+    return {entry.serial_number for entry in x509.load_pem_x509_crl((OUT / "ca.crl").read_bytes())}
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_revoke_covers_every_unexpired_certificate_of_the_name(capsys, is_deleted):
+    cli_days_ago(9, "--days 1 a")
+    serials = set()
+    for command in ("renew a", "--force a ab", "renew a ab"):
+        assert cli(command) == 0
+        serials.add(serial("a"))
+    for name in ("a", "/node/a"):
+        pem, _ = DevCa.open(OUT).issue_pem(name)
+        serials.add(x509.load_pem_x509_certificate(pem).serial_number)
+    if is_deleted:
+        (OUT / "a.crt").unlink()
+    assert cli("revoke a") == 0
+    assert capsys.readouterr().err == ""
+    assert [cli("--force a"), cli("renew --crl")] == [0, 0]
+    assert revoked_serials() == serials
+
+
+def test_revoking_a_copy_spares_the_renewed_certificate(capsys):
     cli("a")
     (OUT / "a-old.crt").write_bytes((OUT / "a.crt").read_bytes())
-    cli("renew a")
-    cli("revoke a")
-    assert "does not revoke earlier certificates" in capsys.readouterr().err
-    inspect = ["certs", "inspect", str(OUT / "a-old.crt")]
-    assert [run(inspect), cli("revoke a-old"), run(inspect)] == [0, 0, 1]
+    assert [cli("renew a"), cli("revoke a-old")] == [0, 0]
+    assert revoked_serials() == {serial("a-old")}
+    assert capsys.readouterr().err == ""
+
+
+def test_overwritten_copy_of_another_nodes_certificate_is_not_revoked():
+    cli("b")
+    (OUT / "a.crt").write_bytes((OUT / "b.crt").read_bytes())
+    assert [cli("--force a"), cli("revoke a")] == [0, 0]
+    assert revoked_serials() == {serial("a")}
+
+
+@pytest.mark.parametrize("command", ["a", "renew a", "--force a"])
+@pytest.mark.parametrize("state", ["missing", "empty", "outdated", "foreign"])
+def test_revoke_warns_if_certificates_may_be_unrecorded(capsys, state, command):
+    index = OUT / "ca.index"
+    cli("b")
+    outdated = index.read_bytes()
+    cli("a")
+    first = serial("a")
+    foreign = b"complete " + b"0" * 64 + b"\n" + index.read_bytes().partition(b"\n")[2]
+    index.unlink()
+    if state != "missing":
+        index.write_bytes({"empty": b"", "outdated": outdated, "foreign": foreign}[state])
+    assert [cli(command), cli("revoke a")] == [0, 0]
+    assert revoked_serials() == {first, serial("a")}
+    assert "earlier certificates of a may still be valid" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("line", [b"\xff", b"12 34", b"0 9999999999 a", b"f" * 40 + b" 1 a"])
+def test_damaged_index_is_reported_and_kept(capsys, caplog, line):
+    cli("a")
+    damaged = (OUT / "ca.index").read_bytes() + line
+    (OUT / "ca.index").write_bytes(damaged)
+    for command in ("b", "renew a", "revoke a"):
+        assert cli(command) == 1
+        assert "ca.index is damaged at line 3" in capsys.readouterr().err
+    assert cli("renew --crl") == 0
+    DevCa.open(OUT).issue_pem("a")
+    assert "certificate of a is unrecorded" in caplog.text
+    assert (OUT / "ca.index").read_bytes() == damaged
 
 
 def test_second_ca_in_the_files_is_kept_during_a_rotation():

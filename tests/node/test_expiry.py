@@ -222,3 +222,20 @@ def test_ca_with_a_postdated_renewal_is_not_overdue():
     cert = attrs.evolve(PKI.node("a", issuer=old), chain=(old.cert, new.cert))
     cas = ca_expiries(quic(PKI, cert=cert).credentials, WEEK_S)
     assert [ca.is_overdue(utc()) for ca in cas] == [False, False]
+
+
+async def test_chain_and_crl_from_a_ca_with_a_fast_clock_raise_no_alarm(tmp_path, capsys):
+    start = utc(seconds=55)
+    pki = Pki(not_before=start, not_after=utc(days=900))
+    cert, key = pki.node("a", not_before=start, not_after=utc(days=90)).write(tmp_path, "a")
+    (tmp_path / "ca.crt").write_bytes(pki.ca.cert_pem)
+    (tmp_path / "ca.crl").write_bytes(crl(pki, last_update=start, next_update=utc(days=30)))
+    config = QuicConfig(
+        cert, key, tmp_path / "ca.crt", crl_path=tmp_path / "ca.crl", crl_on_stale="closed"
+    )
+    assert not config.warnings
+    async with Node(config, listen="127.0.0.1:0") as a:
+        assert not a.readiness()
+        assert not [each for each in a.health().reasons if "certificate" in each or "CRL" in each]
+    assert run(["certs", "inspect", str(cert)]) == 0
+    assert "not yet valid" not in capsys.readouterr().out.lower()

@@ -68,7 +68,7 @@ def contents(directory):
 
 
 def assert_pairs_match(files):
-    for stem in {name[:-4] for name in files}:
+    for stem in {name[:-4] for name in files if name != "ca.index"}:
         key = load_pem_private_key(files[f"{stem}.key"], None)
         assert x509.load_pem_x509_certificate(files[f"{stem}.crt"]).public_key() == key.public_key()
 
@@ -116,7 +116,7 @@ def test_fault_at_any_step_changes_all_files_or_none(ca, tmp_path, monkeypatch, 
     if operation == "create":
         shutil.rmtree(ca.directory)
     before = contents(ca.directory)
-    expected = {"renew": 4, "revoke": 1}.get(operation, 2)
+    expected = {"renew": 5, "revoke": 1}.get(operation, 3)
     for step in itertools.count():
         base = shutil.copytree(tmp_path / "base", tmp_path / str(step), symlinks=True)
         directory = base / "ca"
@@ -143,7 +143,7 @@ def test_fault_without_links_rolls_back(ca, tmp_path, monkeypatch, operation, fa
     monkeypatch.setattr(os, "fsync", lambda descriptor: None)  # for speed
     disable(monkeypatch, "os.symlink", "os.link")
     before = contents(ca.directory)
-    expected = {"issue": 2, "renew": 4}[operation]
+    expected = {"issue": 3, "renew": 5}[operation]
     for step in itertools.count():
         directory = shutil.copytree(ca.directory, tmp_path / str(step))
         was_reached, succeeded = run_with_fault(operation, directory, fault, step)
@@ -183,6 +183,8 @@ def test_concurrent_commands_share_one_ca_and_lose_no_revocation(tmp_path, monke
     files = contents(tmp_path / "ca")
     assert_pairs_match(files)
     assert len(x509.load_pem_x509_crl(files["ca.crl"])) == 6
+    crl = DevCa.open(tmp_path / "ca").revoke("shared")
+    assert len(x509.load_pem_x509_crl(crl.read_bytes())) == 6 + 12
     assert list(tmp_path.rglob(".*")) == []
 
 
@@ -209,7 +211,7 @@ def test_object_of_a_replaced_ca_writes_nothing(ca):
     for call in (lambda: ca.issue("c"), lambda: ca.renew("a"), ca.revoke, ca.renew_crl):
         with pytest.raises(CredentialsError, match="replaced by another CA"):
             call()
-    assert contents(ca.directory).keys() == {"ca.crt", "ca.key"}
+    assert contents(ca.directory).keys() == {"ca.crt", "ca.index", "ca.key"}
 
 
 @pytest.mark.parametrize("is_linked", [False, True])
@@ -255,5 +257,5 @@ def test_link_to_another_key_or_to_no_file_is_itself_replaced(ca, target):
     key_path = ca.issue("c", force=True).key_path
     after = contents(ca.directory)
     assert_pairs_match(after)
-    assert {name for name, _ in after.items() - before.items()} == {"c.crt", "c.key"}
+    assert {name for name, _ in after.items() - before.items()} == {"c.crt", "c.key", "ca.index"}
     assert key_path.lstat().st_mode == stat.S_IFREG | 0o600

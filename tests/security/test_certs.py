@@ -98,6 +98,7 @@ def test_no_temporary_file_is_left(ca):
         "a.crt",
         "a.key",
         "ca.crt",
+        "ca.index",
         "ca.key",
     ]
 
@@ -169,7 +170,7 @@ def test_invalid_name_is_rejected_before_anything_is_written(ca, name):
     with pytest.raises(ConfigError) as caught:
         ca.issue(name)
     assert not isinstance(caught.value, CredentialsError)
-    assert sorted(each.name for each in ca.directory.iterdir()) == ["ca.crt", "ca.key"]
+    assert sorted(each.name for each in ca.directory.iterdir()) == ["ca.crt", "ca.index", "ca.key"]
 
 
 def test_name_may_exceed_the_64_character_common_name_limit(ca):

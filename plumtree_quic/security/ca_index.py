@@ -1,0 +1,78 @@
+"""The development CA's record of what it has issued, so that replaced certificates can be revoked.
+
+Each line of the file has a serial number, an expiry in Unix seconds and a name. The first line is
+`complete KEY_HASH` if the CA with that key has recorded every certificate. Releases before 0.6.0
+record none.
+"""
+
+import datetime
+import re
+from pathlib import Path
+
+from cryptography import x509
+
+from plumtree_quic.errors import CredentialsError
+from plumtree_quic.security.pki.diagnostics import uris_of
+from plumtree_quic.security.policy import spki_sha256_of
+
+INDEX_FILE = "ca.index"
+_HEADER = re.compile(r"complete [0-9a-f]{64}")
+# A serial number is positive, and has at most 159 bits (RFC 5280, section 4.1.2.2).
+_ENTRY = re.compile(r"(?!0)([1-7]?[0-9a-f]{1,39}) ([0-9]{1,12}) ([!-~]+)")
+
+
+class CaIndex:
+    """The contents of ca.index. A new instance is the index of a CA that has issued nothing."""
+
+    def __init__(self, ca: x509.Certificate) -> None:
+        self.is_complete = True
+        self._header = f"complete {spki_sha256_of(ca).hex()}"
+        # Maps each name to its serial numbers and their expiries.
+        self._issued: dict[str, dict[int, int]] = {}
+
+    @classmethod
+    def read(cls, directory: Path, ca: x509.Certificate) -> "CaIndex":
+        """Load the index, which is incomplete if the file is missing. Raises CredentialsError."""
+        path = directory / INDEX_FILE
+        try:
+            content = path.read_bytes() if path.is_file() else b""
+        except OSError as error:
+            raise CredentialsError(f"cannot read {path}: {error.strerror}") from None
+        lines = content.decode(errors="replace").splitlines()
+        index = cls(ca)
+        index.is_complete = lines[:1] == [index._header]
+        for number, line in enumerate(lines, 1):
+            if entry := _ENTRY.fullmatch(line):
+                serial, expiry, name = entry.groups()
+                index._issued.setdefault(name, {})[int(serial, 16)] = int(expiry)
+            elif line and not _HEADER.fullmatch(line):
+                raise CredentialsError(
+                    f"{path} is damaged at line {number}; restore it, or remove it and lose the "
+                    "record of replaced certificates"
+                )
+        return index
+
+    def add(self, cert: x509.Certificate, *names: str) -> None:
+        """Record a new certificate under `names`, and under the node name in its identity."""
+        own_names = re.findall(r"spiffe://[^/ ]+/node/([!-~]+)", " ".join(uris_of(cert)))
+        expiry = int(cert.not_valid_after_utc.timestamp())
+        for name in (*names, *own_names):
+            self._issued.setdefault(name, {})[cert.serial_number] = expiry
+
+    def add_existing(self, cert: x509.Certificate, *names: str) -> None:
+        """Like `add`. If the certificate was unrecorded, others may be too."""
+        if not any(cert.serial_number in serials for serials in self._issued.values()):
+            self.is_complete = False
+        self.add(cert, *names)
+
+    def unexpired(self, name: str, when: datetime.datetime) -> list[int]:
+        """Return the serial numbers of the certificates of `name` that last until `when`."""
+        issued = self._issued.get(name, {})
+        return [serial for serial, expiry in issued.items() if expiry >= when.timestamp()]
+
+    def files(self) -> dict[str, bytes]:
+        """Return the file's name and content, for `write_files`."""
+        lines = [f"{self._header}\n"] if self.is_complete else []
+        for name, issued in self._issued.items():
+            lines += (f"{serial:x} {expiry} {name}\n" for serial, expiry in issued.items())
+        return {INDEX_FILE: "".join(lines).encode()}
