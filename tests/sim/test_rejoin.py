@@ -150,9 +150,9 @@ def test_dead_seeds_and_members_are_dialed_at_most_once_per_second():
     cluster.run(900.0)
     for name in names_of(hosts)[9:]:
         times = [when for dialer, when in dials if dialer == name]
-        # Three seeds every 15 s on average (the cluster is now small), and nine dead members
+        # Three seeds every 9.5 s on average (the cluster is now small), and nine dead members
         # rarely.
-        assert 9 <= len(times) <= 240
+        assert 9 <= len(times) <= 380
         assert all(b - a > 0.999 for a, b in itertools.pairwise(times))
 
 

@@ -71,7 +71,7 @@ def test_scenario_keeps_every_invariant(name, seed):
 
 @pytest.mark.parametrize("seed", rest_slow([8, 39, 3, 6, 7, 11, 13, 15, 19, 29, 40, 134], quick=2))
 def test_seed_keeps_every_invariant(seed):
-    assert_passed(run(make_plan(seed, without=["durable", "threads"])))
+    assert_passed(run(make_plan(seed, without=["durable", "threads", "names"])))
 
 
 @pytest.mark.parametrize("seed", rest_slow([5, 4, 9]))
@@ -105,13 +105,19 @@ def test_graceful_cannot_be_combined_with_faults(arguments, capsys):
     assert "error: --graceful" in capsys.readouterr().err
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["restarts", "crashes"])
+def test_seeds_that_are_given_by_name_keep_every_invariant(fault):
+    assert_passed(run(make_plan(8, ["names", fault], without=["durable", "threads"])))
+
+
 def test_synchronous_callbacks_keep_every_invariant():
     assert_passed(run(make_plan(8, ["threads"], without=["durable"])))
 
 
 @pytest.mark.slow
 def test_saturated_links_keep_every_invariant_among_many_features():
-    plan = make_plan(57, without=["durable", "threads"])
+    plan = make_plan(57, without=["durable", "threads", "names"])
     outcome = run(attrs.evolve(plan, rate=2.0))  # the full rate takes three times as long
     assert_passed(outcome)
     assert outcome.counts["saturations"]
@@ -119,7 +125,7 @@ def test_saturated_links_keep_every_invariant_among_many_features():
 
 @pytest.mark.parametrize("seed", rest_slow([2, 39, 12, 40, 74]))
 def test_durable_seed_keeps_every_invariant(seed):
-    outcome = run(make_plan(seed, ["durable"], without=["threads"]))
+    outcome = run(make_plan(seed, ["durable"], without=["threads", "names"]))
     assert_passed(outcome)
     assert outcome.counts["blackouts"]
 

@@ -127,6 +127,52 @@ def test_hostname_seed_is_redialed_early_once_the_node_is_alone():
     assert run_timers(dialer, 103.0, now=100.0)[0][1] == "seed.example:1"
 
 
+def joined_through_a_name(members, seed=1, peer=None, resolved=("n0:1",)):
+    dialer = seeds(seed=seed)
+    dialer.add(["seed.example:1"], 0.0)
+    dialer.on_resolved("seed.example:1", resolved)
+    dialer.on_connected("seed.example:1", 0.0, peer)
+    for number in range(members):
+        dialer.on_member_alive(node_id(f"n{number}"), (f"n{number}:1",))
+    return dialer
+
+
+@pytest.mark.parametrize("event", ["on_member_left", "on_member_dead", "on_member_suspect"])
+@pytest.mark.parametrize("known_by", [{}, {"peer": node_id("n0"), "resolved": ("nat:1",)}])
+def test_hostname_seed_is_resolved_early_only_if_its_own_member_goes(known_by, event):
+    dialer = joined_through_a_name(3, **known_by)
+    getattr(dialer, event)(node_id("n1"), 0.0)
+    assert "seed.example:1" not in {address for _, address in run_timers(dialer, 100.0)}
+    getattr(dialer, event)(node_id("n0"), 100.0)
+    assert "seed.example:1" in {address for _, address in run_timers(dialer, 103.0)}
+
+
+def test_response_of_the_process_that_left_does_not_end_the_search():
+    dialer = joined_through_a_name(3)
+    dialer.on_member_left(node_id("n0"), 0.0)
+    dialer.on_connected("seed.example:1", 2.0, node_id("n0"))
+    assert run_timers(dialer, 10.0)
+
+
+def test_lost_seed_is_retried_every_8_s_in_a_small_cluster():
+    dialer = joined_through_a_name(3)
+    dialer.on_member_left(node_id("n0"), 0.0)
+    times = [when for when, _ in run_timers(dialer, 3_600.0)]
+    assert max(b - a for a, b in itertools.pairwise([0.0, *times, 3_600.0])) <= 8.0
+
+
+def test_large_cluster_spreads_and_limits_its_lookups_of_a_lost_seed():
+    first_times = []
+    for seed in range(20):
+        dialer = joined_through_a_name(1_000, seed)
+        dialer.on_member_left(node_id("n0"), 0.0)
+        times = [when for when, _ in run_timers(dialer, 300.0)]
+        assert len(times) <= 13
+        first_times.append(times[0])
+    assert min(first_times) < 3.0
+    assert 8.0 < max(first_times) <= 10.0
+
+
 def test_hostname_seed_is_resolved_at_least_every_five_minutes():
     dialer = seeds()
     dialer.add(["seed.example:1"], 0.0)

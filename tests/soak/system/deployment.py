@@ -217,10 +217,13 @@ class Deployment:
             "state_dir": self.directory / name if "maps" in self.plan else None,
         }
         seed_count = 1 if self.plan.has_hub else 3  # the hub comes first
+        seeds = [seed for seed in environ["PLUMTREE_SEEDS"].split(",")[:seed_count] if seed]
+        if "names" in self.plan:
+            seeds = [f"localhost:{seed.rpartition(':')[2]}" for seed in seeds]
         return Node(
             quic,
             listen=environ["PLUMTREE_LISTEN"],
-            seeds=[seed for seed in environ["PLUMTREE_SEEDS"].split(",")[:seed_count] if seed],
+            seeds=seeds,
             instance=environ.get("PLUMTREE_INSTANCE"),
             delegate=Recorder(self, process),
             policy=policy,

@@ -53,6 +53,7 @@ FEATURES = {
     "backlog": Feature(0.3, "replicas that cannot keep up", needs=("groups",)),
     "maps": Feature(0.2, "a shared map, with clock skew and old files"),
     "rpc": Feature(0.3, "requests to any replica or reader"),
+    "names": Feature(0.3, "seeds that are given by host name"),
     "joins": Feature(0.5, "replicas that join and leave", needs=("groups",)),
     "restarts": Feature(0.6, "graceful restarts"),
     "rolling": Feature(0.3, "a rolling restart of the replicas", needs=("groups",)),

@@ -1,0 +1,89 @@
+"""A seed that is known by name, and knows no peer itself, is found again after a restart."""
+
+import pytest
+
+from plumtree_quic import PlumtreeConfig
+from plumtree_quic.proto.membership.seeds import LOST_SEARCH_S, MAX_JOINED_BACKOFF_S
+from plumtree_quic.sim.cluster import Cluster
+
+BACK_S = 15.0
+
+
+def start(count=2, config=None):
+    """Return a cluster that has joined through the name "seed", which is node "a"."""
+    cluster = Cluster(seed=1, config=config)
+    cluster.dns["seed"] = ("old",)
+    cluster.start("a", "seed", location="old")
+    for number in range(count):
+        cluster.start(f"n{number}", "seed")
+    cluster.run(10.0)
+    assert cluster.views_agree()
+    return cluster
+
+
+def leave(cluster, name):
+    host = cluster.hosts[name]
+    host.leave()
+    assert cluster.run(10.0, lambda: not host.alive)
+
+
+def count_lookups(cluster, seconds):
+    names = []
+    resolve = cluster.resolve
+    cluster.resolve = lambda name: names.append(name) or resolve(name)
+    cluster.run(seconds)
+    cluster.resolve = resolve
+    return len(names)
+
+
+@pytest.mark.parametrize("down_s", [0.0, 60.0])
+@pytest.mark.parametrize("location", ["old", "new"])
+@pytest.mark.parametrize("name", ["a", "replacement"])
+@pytest.mark.parametrize("stop", [leave, Cluster.crash])
+def test_seed_is_back_within_15_s(stop, name, location, down_s):
+    cluster = start()
+    stop(cluster, "a")
+    cluster.dns["seed"] = ()
+    cluster.run(down_s)
+    cluster.dns["seed"] = (location,)
+    cluster.start(name, "seed", location=location)
+    cluster.start("newcomer", "seed")
+    assert cluster.run(BACK_S, cluster.views_agree)
+
+
+def test_seed_that_moved_with_saved_peers_is_found_after_it_loses_them():
+    cluster = start()
+    for location, remembered in [("new", [cluster.hosts["n0"].core.record]), ("newer", [])]:
+        leave(cluster, "a")
+        cluster.dns["seed"] = (location,)
+        cluster.start("a", "seed", location=location, remembered=remembered)
+        assert cluster.run(BACK_S, cluster.views_agree)
+        cluster.run(LOST_SEARCH_S + BACK_S)
+
+
+def test_seed_at_a_new_address_does_not_wait_for_its_predecessor_to_be_declared_dead():
+    cluster = start(config=PlumtreeConfig.lan(suspicion_timeout=60))
+    cluster.crash("a")
+    cluster.dns["seed"] = ("new",)
+    cluster.start("a", "seed", location="new")
+    assert cluster.run(BACK_S, cluster.views_agree)
+
+
+def test_seed_is_found_although_its_name_led_to_another_member_meanwhile():
+    cluster = start()
+    cluster.dns["seed"] = ("n0",)
+    leave(cluster, "a")
+    leave(cluster, "n0")
+    cluster.start("n0", "n1")
+    cluster.run(30.0)
+    cluster.dns["seed"] = ("n0", "new")
+    cluster.start("a", location="new")
+    assert cluster.run(BACK_S, cluster.views_agree)
+
+
+def test_lookups_slow_down_again_once_the_seed_is_back():
+    cluster = start()
+    leave(cluster, "a")
+    cluster.start("a", location="old")
+    cluster.run(LOST_SEARCH_S + BACK_S)
+    assert 2 <= count_lookups(cluster, MAX_JOINED_BACKOFF_S) <= 4
