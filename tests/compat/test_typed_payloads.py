@@ -1,13 +1,15 @@
 """Typed payloads that a release encoded correctly keep their form, and still decode."""
 
 import json
+import math
 import subprocess
 import sys
 
 import pytest
 
+from plumtree_quic import ConfigError, InvalidPayload
 from plumtree_quic.testing import run_in_virtual_time
-from plumtree_quic.typed import decode
+from plumtree_quic.typed import decode, encode
 from tests.compat import typed_payloads, typed_programs
 from tests.compat.conftest import since
 
@@ -43,3 +45,26 @@ def test_programs_send_what_they_sent_before(release, released, results, tmp_pat
 
 def test_corrupted_values_are_rejected(results):
     assert [label for label in typed_programs.CORRUPTED if any(results[label].values())] == []
+
+
+@pytest.mark.parametrize(("alias", "name"), [(None, "derived_value"), (str.upper, "DERIVED_VALUE")])
+def test_error_names_the_computed_field(alias, name):
+    with pytest.raises(ConfigError, match=f"field {name} would lose its content"):
+        encode(typed_programs.computing(float, math.inf, alias_generator=alias)())
+
+
+def test_field_of_a_named_tuple_is_enforced_in_a_model():
+    kind = typed_programs.model(typed_programs.Percent)
+    assert decode(b'{"value":[100]}', kind).value == (100,)
+    with pytest.raises(InvalidPayload):
+        decode(b'{"value":[101]}', kind)
+
+
+def test_computed_samples_behave_alike_with_their_own_class():
+    """The program makes many of its classes twice: for the value, and for the declared type."""
+    for label, make in (typed_programs.INTENDED | typed_programs.CORRUPTED).items():
+        if "computed" in label and label in typed_programs.CORRUPTED:
+            with pytest.raises(ConfigError, match="would lose its content"):
+                encode(*typed_programs.sample(make))
+        elif "computed" in label:
+            encode(*typed_programs.sample(make))

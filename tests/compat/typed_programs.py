@@ -7,6 +7,7 @@ import collections
 import dataclasses
 import datetime
 import enum
+import functools
 import itertools
 import json
 import logging
@@ -215,6 +216,40 @@ class Stamped(BaseModel):
         return 1
 
 
+class Percent(NamedTuple):
+    value: int = Field(ge=0, le=100)
+
+
+def computing(kind, result, base=BaseModel, **config):
+    """Return a model whose computed field has this type and result."""
+
+    class Computing(base, **config):
+        note: str | None = None
+
+        @pydantic.computed_field
+        def derived_value(self) -> kind:
+            return result
+
+    return Computing
+
+
+class Hiding(computing(SecretStr, SecretStr("a"))):
+    @pydantic.field_serializer("derived_value", when_used="json")
+    def hide(self, secret):
+        return str(secret)
+
+
+@dataclass
+class Ratio:
+    @pydantic.computed_field
+    @functools.cached_property
+    def value(self) -> float:
+        return math.nan
+
+
+Endless = computing(float, math.inf, frozen=True)
+Extensible = model(int, extra="allow")
+NullAsInfinity = Annotated[float, pydantic.BeforeValidator(lambda data: data or math.inf)]
 CLOCK = itertools.count(1)
 Open = enum.Enum("Open", {"NOW": 1})
 Closed = enum.Enum("Closed", {"NOW": 1})
@@ -299,6 +334,28 @@ INTENDED = {
     "serialization alias, rounded": lambda: lossy(int, Field(serialization_alias="V"))(value=1),
     "computed field, forbid": lambda: Total(cents=5),
     "computed field, forbid, rounded": lambda: lossy(Total)(value=Total(cents=5)),
+    "computed None": lambda: computing(float | None, None)(),
+    "computed secret, revealed": lambda: computing(
+        for_json(SecretStr, SecretStr.get_secret_value), SecretStr("a")
+    )(),
+    "computed secret, redacted": Hiding,
+    "computed model with a redacted secret": lambda: computing(Redacted, Redacted(value="a"))(),
+    "computed null by serializer": lambda: computing(
+        for_json(float, lambda _: None), math.inf, alias_generator=str.upper
+    )(),
+    "computed null by config": lambda: computing(float, math.inf, ser_json_inf_nan="null")(),
+    "computed infinity as text": lambda: computing(float, math.inf, ser_json_inf_nan="strings")(),
+    "computed infinity, forbid": lambda: computing(float, math.inf, extra="forbid")(),
+    "computed infinity, excluded": lambda: model(Endless, Field(Endless(), exclude=True))(),
+    "computed NaN that msgspec omits": Ratio,
+    "restored null beside a computed field": lambda: computing(int, 1, model(NullAsInfinity))(
+        value=math.inf
+    ),
+    "Field of a NamedTuple in a model": lambda: model(Percent)(value=(1,)),
+    "Field of a NamedTuple beside a model": lambda: (
+        (Percent(1), Fish(fins=1)),
+        tuple[Percent, Fish],
+    ),
     "set of models": lambda: lossy(set[Cat])(value={Cat(value="a")}),
     "set of redacted secrets": lambda: lossy(set[Redacted])(value={Redacted(value="a")}),
     "deque": lambda: lossy(collections.deque[int | None])(value=[1, None]),
@@ -307,7 +364,12 @@ INTENDED = {
     "keys of two types": lambda: model(dict[int | str, int])(value={1: 1, "a": 2}),
 }
 # In 0.3.0, their own types could not read these.
-CORRECTED_IN_0_4_0 = {"infinity that arrives", "serialization alias", "computed field, forbid"}
+CORRECTED_IN_0_4_0 = {
+    "infinity that arrives",
+    "serialization alias",
+    "computed field, forbid",
+    "computed infinity, forbid",
+}
 CORRUPTED = {
     "secret": lambda: lossy(SecretStr)(value="a"),
     "secret in a model serializer": lambda: Enveloped(value=SecretStr("a")),
@@ -339,6 +401,15 @@ CORRUPTED = {
     "infinity in an extra key": lambda: ({"cents": 1, "limit": math.inf}, DictQuote),
     "infinity for an int": lambda: (math.inf, int),
     "infinities for an int": lambda: ([math.inf], int),
+    "computed secret": lambda: computing(SecretStr, SecretStr("a"))(),
+    "computed model with a secret": lambda: computing(list[Login], [Login(value="a")])(),
+    "computed infinity": Endless,
+    "computed infinity in a list": lambda: ([Endless()], list[Endless]),
+    "computed infinity in a set": lambda: model(set[Endless])(value={Endless()}),
+    "computed infinity in an untyped field": lambda: model(Any)(value={"a": Endless()}),
+    "computed infinity in an extra": lambda: Extensible(value=1, more=Endless()),
+    "computed NaN in a dataclass": lambda: model(Ratio)(value=Ratio()),
+    "computed colliding keys": lambda: computing(dict[int | str, int], {1: 1, "1": 2})(),
     "colliding keys": lambda: record(dict[int, int])({1: 1, "1": 2}),
     "other class of a union": lambda: lossy(Cat | Dog)(value=Dog(value="a")),
     "other class in a set": lambda: model(set[Cat | Dog])(value={Dog(value="a")}),

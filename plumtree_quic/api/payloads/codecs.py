@@ -10,12 +10,14 @@ import re
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
+import attrs
+
 from plumtree_quic import structs
 from plumtree_quic.api.payloads.corruption import lost_in_json, misread
 from plumtree_quic.api.payloads.iterators import buffered, holds_iterator
 from plumtree_quic.api.payloads.json_formats import JsonFormat, format_for
 from plumtree_quic.api.payloads.positions import Position
-from plumtree_quic.api.payloads.round_trip import children
+from plumtree_quic.api.payloads.round_trip import Comparison, children
 from plumtree_quic.api.payloads.serializers import serializers_in
 from plumtree_quic.api.payloads.type_hints import UNTYPED_CONTAINERS
 from plumtree_quic.errors import ConfigError, InvalidPayload
@@ -40,6 +42,7 @@ class Codec:
     _kind: Any
     _format: JsonFormat
     _root: Position
+    _strict_comparison: Comparison  # stops at computed fields
 
     def encode(
         self,
@@ -77,7 +80,11 @@ class Codec:
                 attempts.append(attempts[-1])
                 continue
             attempt = self._attempt(payload)
+            if not attempt.problem and self._is_same(value, attempt.received, is_strict=True):
+                return payload
             if not attempt.problem and self._is_same(value, attempt.received):
+                if dump is not self._format.dumps[-1]:
+                    self._check_intact(value, payload, attempt, is_restored=True)
                 return payload
             attempts.append(attempt)
         if not attempts:
@@ -88,8 +95,7 @@ class Codec:
             raise (if_invalid if last.is_invalid else ConfigError)(
                 self._explain(value, last.problem)
             )
-        if problem := self._find_corruption(value, attempts[0].payload, chosen):
-            raise ConfigError(self._explain(value, problem))
+        self._check_intact(value, attempts[0].payload, chosen, is_restored=False)
         return chosen.payload
 
     def decode(self, payload: bytes) -> Any:
@@ -119,9 +125,10 @@ class Codec:
         except Exception as error:
             return _Attempt(payload, problem=f"decoding it again raised {type(error).__name__}")
 
-    def _is_same(self, sent: object, received: object) -> bool:
+    def _is_same(self, sent: object, received: object, *, is_strict: bool = False) -> bool:
+        comparison = self._strict_comparison if is_strict else self._format.comparison
         try:
-            return self._format.comparison.difference(sent, received, self._root) is None
+            return comparison.difference(sent, received, self._root) is None
         except Exception:  # from the type's own `==` or properties
             return False
 
@@ -135,8 +142,16 @@ class Codec:
         second = others[0] if others else first
         return first if second.problem or self._is_same(second.received, first.received) else second
 
-    def _find_corruption(self, value: object, payload: bytes, chosen: _Attempt) -> str:
-        """Return what would be corrupted, or "". `payload` is the library's own JSON."""
+    def _check_intact(
+        self, value: object, payload: bytes, chosen: _Attempt, *, is_restored: bool
+    ) -> None:
+        if problem := self._find_corruption(value, payload, chosen, is_restored=is_restored):
+            raise ConfigError(self._explain(value, problem))
+
+    def _find_corruption(
+        self, value: object, payload: bytes, chosen: _Attempt, *, is_restored: bool
+    ) -> str:
+        """Return what would be corrupted, or "". `payload` has the keys that the library writes."""
         try:
             builtins = self._format.to_builtins(value)
             if self._format.has_iterable and not holds_iterator(value):
@@ -144,12 +159,12 @@ class Codec:
         except Exception:  # for example, pydantic cannot put the dicts of models in a set
             builtins = value
         try:
-            for path in lost_in_json(value, self._kind, builtins, payload):
+            for path in lost_in_json(value, self._kind, builtins, payload, is_restored=is_restored):
                 return (
                     f"{self._field(path) or 'the value'} would lose its content. A secret needs a "
                     "serializer, JSON has no infinity or NaN, and keys must differ as strings"
                 )
-            if chosen.problem or serializers_in(self._kind):
+            if is_restored or chosen.problem or serializers_in(self._kind):
                 return ""
             uses_base64 = self._format.uses_base64
             for path in misread(value, chosen.received, self._root, uses_base64=uses_base64):
@@ -214,4 +229,6 @@ def _arguments_of(kind: Any) -> tuple[object, ...]:
 @functools.lru_cache(maxsize=1_024)
 def _make_codec(kind: Any, _arguments: object) -> Codec:
     # The arguments are part of the cache key: `A | B` equals `B | A`, but can decode differently.
-    return Codec(kind, format_for(kind), Position([kind]))
+    json_format = format_for(kind)
+    strict_comparison = attrs.evolve(json_format.comparison, stops_at_computed=True)
+    return Codec(kind, json_format, Position([kind]), strict_comparison)

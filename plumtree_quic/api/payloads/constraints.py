@@ -57,7 +57,7 @@ def limits_of(field: "dataclasses.Field[Any]") -> dict[str, Any]:
     return {key: value for key, value in field.metadata.items() if key in _LIMITS}
 
 
-def check_nothing_is_ignored(kind: Any) -> None:
+def check_nothing_is_ignored(kind: Any, *, pydantic_decodes: bool = False) -> None:
     """Raise TypeError if `kind` has a constraint that neither library would see."""
     parts = parts_of(kind)
     marks = list(parts.metadata)
@@ -70,7 +70,8 @@ def check_nothing_is_ignored(kind: Any) -> None:
         marks += defaults
         attributes = (each for base in cls.__mro__ for each in vars(base).values())
         marks += [each for each in attributes if isinstance(each, classmethod)]
-        if not dataclasses.is_dataclass(cls) and any(
+        is_enforced = dataclasses.is_dataclass(cls) or (pydantic_decodes and issubclass(cls, tuple))
+        if not is_enforced and any(
             type(each).__name__ == "FieldInfo" and getattr(each, "metadata", None)
             for each in defaults
         ):

@@ -21,23 +21,26 @@ from plumtree_quic.api.payloads.round_trip import (
     COLLECTIONS,
     SECRET_MASK,
     FieldPath,
-    by_json_key,
     serialized_fields,
 )
-from plumtree_quic.api.payloads.serializers import serializers_in, serializers_of
+from plumtree_quic.api.payloads.serializers import computed_fields, serializers_in, serializers_of
 from plumtree_quic.api.payloads.type_hints import is_record, is_root_model
 
 _BINARY = (bytes, bytearray, memoryview)
 
 
-def lost_in_json(value: Any, kind: Any, builtins: Any, payload: bytes) -> Iterator[FieldPath]:
+def lost_in_json(
+    value: Any, kind: Any, builtins: Any, payload: bytes, *, is_restored: bool
+) -> Iterator[FieldPath]:
     """Yield the path of each part of `value` whose content is missing from `payload`.
 
     Args:
         builtins: what the serializers and exclusions make of `value`, before it becomes JSON.
+        is_restored: whether decoding `payload` restores `value`, so that only its computed fields
+            can be missing.
     """
     for path in _lost(builtins, json.loads(payload, parse_int=str), ()):
-        if not _is_requested(value, kind, path):
+        if not _is_requested(value, kind, path, is_restored=is_restored):
             yield path
 
 
@@ -46,10 +49,12 @@ def _lost(sent: Any, data: Any, path: FieldPath) -> Iterator[FieldPath]:
         sent = sent.root
     if isinstance(sent, enum.Enum):
         sent = sent.value
-    if is_record(type(sent)) and isinstance(data, dict):
-        sent = {key: item for key, item in by_json_key(sent).items() if key in data}
-    elif is_record(type(sent)) and isinstance(data, list):
-        sent = by_json_key(sent)
+    if is_record(type(sent)) and isinstance(data, dict | list):
+        sent = {
+            key: getattr(sent, name, None)
+            for key, name in _names_by_key(type(sent)).items()
+            if isinstance(data, list) or key in data
+        }
     if isinstance(sent, Mapping):
         yield from _lost_in_mapping(sent, data, path)
     elif isinstance(sent, COLLECTIONS):
@@ -61,6 +66,12 @@ def _lost(sent: Any, data: Any, path: FieldPath) -> Iterator[FieldPath]:
         leaf in placeholders for leaf in _leaves(data)
     ):
         yield path
+
+
+def _names_by_key(cls: type) -> dict[str, str]:
+    """Return the name of each field that is sent, computed or not, by its name in JSON."""
+    computed = {info.alias or name: name for name, info in computed_fields(cls).items()}
+    return {field.key: field.name for field in serialized_fields(cls)} | computed
 
 
 def _lost_in_mapping(sent: Mapping[Any, Any], data: Any, path: FieldPath) -> Iterator[FieldPath]:
@@ -93,8 +104,8 @@ def _leaves(data: Any) -> Iterator[object]:
         yield data
 
 
-def _is_requested(value: Any, kind: Any, path: FieldPath) -> bool:
-    """Return whether the innermost field on `path` has its own rule for JSON.
+def _is_requested(value: Any, kind: Any, path: FieldPath, *, is_restored: bool) -> bool:
+    """Return whether the innermost field on `path` has its own rule for JSON, or is restored.
 
     The result of any other serializer is already part of the value that is checked.
     """
@@ -108,13 +119,16 @@ def _is_requested(value: Any, kind: Any, path: FieldPath) -> bool:
                 value = value.root
                 cls = type(value)
             if is_record(cls):
-                name = {field.key: field.name for field in serialized_fields(cls)}[str(key)]
+                name = _names_by_key(cls)[str(key)]
+                is_restored = is_restored and name not in computed_fields(cls)
                 serializers = serializers_of(cls)[name]
                 config = getattr(cls, "model_config", {})
                 value = getattr(value, name)
             elif key is not None:
                 items: Any = list(value) if isinstance(value, set | frozenset) else value
                 value = items[key]
+        if is_restored:
+            return True
     if isinstance(value, float) and config.get("ser_json_inf_nan") == "null":
         return True
     # A serializer for all fields, or for the whole model, passes on what it does not know.

@@ -61,7 +61,7 @@ class JsonFormat:
     """The JSON form of one type.
 
     Attributes:
-        dumps: the ways to encode a value, in order of preference.
+        dumps: the ways to encode a value, in order of preference. The last omits computed fields.
         to_builtins: applies the serializers and exclusions, but keeps what JSON cannot hold.
         uses_base64: whether bytes are written as base64 unless the type says otherwise.
         has_iterable: whether the type declares an `Iterable`, whose value is an iterator.
@@ -126,7 +126,7 @@ def _pydantic_format(kind: Any) -> JsonFormat:
     # pydantic defers the error of an incomplete model until its schema is read.
     names = frozenset(_pydantic_names(dict(adapter.core_schema)))
     check_pydantic_can_validate(kind)  # only now, with its forward references resolved
-    check_nothing_is_ignored(kind)
+    check_nothing_is_ignored(kind, pydantic_decodes=True)
     check_no_type_needs_pydantic_1(adapter.core_schema)
     dump = functools.partial(adapter.dump_json, by_alias=True, warnings="error")
     # A receiver may have a model of its own, which reads what pydantic writes. So keep that, and
@@ -200,8 +200,8 @@ def _pydantic_names(schema: object) -> Iterator[str]:
     if isinstance(schema, dict):
         if isinstance(fields := schema.get("fields"), dict):
             yield from fields
-        names = map(schema.get, ("name", "validation_alias", "serialization_alias"))
-        yield from (name for name in names if isinstance(name, str))
+        keys = ("name", "validation_alias", "serialization_alias", "property_name", "alias")
+        yield from (name for name in map(schema.get, keys) if isinstance(name, str))
         schema = list(schema.values())
     if isinstance(schema, list):
         for child in schema:

@@ -15,6 +15,7 @@ import attrs
 
 from plumtree_quic import structs
 from plumtree_quic.api.payloads.positions import Position, Slot
+from plumtree_quic.api.payloads.serializers import computed_fields
 from plumtree_quic.api.payloads.type_hints import (
     fields_of,
     is_record,
@@ -58,17 +59,22 @@ class Comparison:
         sends_subclass_fields: whether the library encodes the fields that a subclass adds.
         guesses_unions: whether the library allows a union whose members look alike in JSON. There,
             a change of type can mean that it chose the wrong member.
+        stops_at_computed: whether a record with computed fields counts as a difference. Decoding
+            ignores those fields, so it cannot show whether they were sent intact.
     """
 
     dump: Callable[[Any], bytes]
     sends_subclass_fields: bool = True
     guesses_unions: bool = False
+    stops_at_computed: bool = False
 
     def difference(self, sent: Any, received: Any, position: Position) -> FieldPath | None:
         """Return the path of the first difference, or None."""
         cls = type(received)
         if cls is type(sent) and cls in _SCALARS and sent == received:
             return None
+        if self.stops_at_computed and computed_fields(sent.__class__):
+            return ()
         if is_root_model(sent) and not is_record(cls) and self._may_convert(position):
             return self.difference(sent.root, received, position)
         if isinstance(received, Iterator):

@@ -1,4 +1,4 @@
-"""Finds pydantic's serializers and excluded fields in a type, without importing pydantic."""
+"""Finds pydantic's serializers and excluded and computed fields, without importing pydantic."""
 
 import functools
 import typing
@@ -8,6 +8,7 @@ from plumtree_quic.api.payloads.constraints import decorators_of, is_serializer,
 from plumtree_quic.api.payloads.type_hints import (
     class_of,
     fields_of,
+    is_record,
     parts_of,
     pydantic_fields,
     unwrap,
@@ -29,7 +30,8 @@ def serializers_in(kind: Any) -> list[Any]:
 def serializers_of(cls: type) -> dict[str | None, list[Any]]:
     """Return the serializers of each field of a class, and under None, those of the whole."""
     found: dict[str | None, list[Any]] = {None: []}
-    fields = fields_of(cls)
+    computed = {name: _return_type(info) for name, info in computed_fields(cls).items()}
+    fields = fields_of(cls) | computed
     for name, kind in fields.items():
         found[name] = serializers_in(kind)
     for info in decorators_of(cls).values():
@@ -39,6 +41,24 @@ def serializers_of(cls: type) -> dict[str | None, list[Any]]:
             for name in fields.keys() if "*" in info.fields else fields.keys() & info.fields:
                 found[name].append(info)
     return found
+
+
+@functools.lru_cache(maxsize=1_024)
+def computed_fields(cls: type) -> dict[str, Any]:
+    """Return the `ComputedFieldInfo` of each computed field of a class."""
+    infos = decorators_of(cls).items() if is_record(cls) else ()
+    return {name: info for name, info in infos if info.decorator_repr == "@computed_field"}
+
+
+def _return_type(info: Any) -> Any:
+    if type(info.return_type).__name__ != "PydanticUndefinedType":
+        return info.return_type
+    wrapped = info.wrapped_property  # a property or cached_property
+    getter = getattr(wrapped, "fget", None) or getattr(wrapped, "func", None)
+    try:
+        return typing.get_type_hints(getter, include_extras=True).get("return", Any)
+    except (NameError, TypeError):
+        return Any  # only pydantic can resolve it
 
 
 def has_custom_output(kind: Any) -> bool:
