@@ -26,6 +26,7 @@ from plumtree_quic.proto.keepers.kept_group import POLL_INTERVAL_S, KeptGroup
 from plumtree_quic.proto.keepers.ledger import Ledger, TopicIndex
 from plumtree_quic.store.contract import StoredBundle
 from plumtree_quic.store.outbox import OutboxContents, OutboxStore
+from plumtree_quic.store.overrides import warn_if_bypassed
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -63,6 +64,7 @@ class Holdings:
 
     def open_outbox(self, store: OutboxStore, contents: OutboxContents, retention_s: float) -> None:
         """Index the store's outbox, and write to it from now on."""
+        warn_if_bypassed(store)
         driver = self._driver
         outbox = self.outbox = self.archive.outbox = Outbox(
             store=store,

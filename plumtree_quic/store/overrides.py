@@ -1,0 +1,36 @@
+"""Warns about a store whose overrides, such as encryption, do not cover its outbox."""
+
+import logging
+
+logger = logging.getLogger("plumtree_quic")
+
+# A method, its counterpart in the outbox, and what both write.
+_COUNTERPARTS = (
+    ("put_key", "put_outbox_value", "the keys of private topics"),
+    ("put", "put_outbox_row", "messages"),
+)
+
+
+def warn_if_bypassed(store: object) -> None:
+    """Log a warning for each overridden method whose data the outbox also writes to disk."""
+    for method, counterpart, data in _COUNTERPARTS:
+        if getattr(store, "durable", True) and _overrides_only(store, method, counterpart):
+            logger.warning(
+                "%s overrides %s, but the outbox of durable groups writes %s without calling it; "
+                "override %s too, for example to encrypt them",
+                type(store).__name__,
+                method,
+                data,
+                counterpart,
+                extra={"event": "store.bypassed"},
+            )
+
+
+def _overrides_only(store: object, method: str, counterpart: str) -> bool:
+    """Return whether `method` differs from that of the class that defines `counterpart`."""
+    # A wrapper may forward `counterpart` to another store.
+    target = getattr(getattr(store, counterpart), "__self__", None)
+    owner = next((cls for cls in type(target).__mro__ if counterpart in vars(cls)), None)
+    original = getattr(owner, method, None)
+    actual = getattr(store, method, None)
+    return None not in (original, actual) and getattr(actual, "__func__", actual) is not original

@@ -1,0 +1,57 @@
+"""A store's overrides are not bypassed by its outbox without a warning."""
+
+import pytest
+
+from plumtree_quic import MemoryStore, SqliteStore
+from plumtree_quic.store.overrides import warn_if_bypassed
+from tests.rigs.durable import logged
+from tests.rigs.private import policy_text
+from tests.rigs.site import Site
+
+
+def overriding(base, *names):
+    def forward(name):
+        return lambda *arguments, **options: getattr(base, name)(*arguments, **options)
+
+    return type("Custom", (base,), {name: forward(name) for name in names})
+
+
+class Wrapper:
+    def __init__(self, path):
+        self._store = SqliteStore(path)
+
+    def __getattr__(self, name):
+        return getattr(self._store, name)
+
+
+@pytest.mark.parametrize(
+    ("make_store", "methods"),
+    [
+        (SqliteStore, []),
+        (Wrapper, []),
+        (overriding(SqliteStore, "stats"), []),
+        (overriding(SqliteStore, "put_key", "put_outbox_value"), []),
+        (overriding(overriding(SqliteStore, "put_key"), "put_outbox_value"), []),
+        (lambda _: overriding(MemoryStore, "put_key")(), []),
+        (overriding(SqliteStore, "put_key", "put"), ["put_key", "put"]),
+        (overriding(overriding(SqliteStore, "put_key")), ["put_key"]),
+        (overriding(Wrapper, "put_key"), ["put_key"]),
+    ],
+)
+def test_only_bypassed_overrides_are_reported(tmp_path, caplog, make_store, methods):
+    warn_if_bypassed(make_store(tmp_path / "messages.db"))
+    warnings = [each.partition(",")[0] for each in logged(caplog, "store.bypassed")]
+    assert warnings == [f"Custom overrides {method}" for method in methods]
+
+
+async def test_node_warns_once_it_uses_its_outbox(tmp_path, caplog):
+    site = Site(tmp_path, "web")
+    site.policy.write_text(policy_text(["web"]))
+    store = overriding(SqliteStore, "put_key")(tmp_path / "messages.db")
+    async with site.node("web", store=store) as web:
+        await web.broadcast(b"", "pay.new")
+        assert logged(caplog, "store.bypassed") == []
+        web.keep_for("g", topics="pay.new", replicas="/node/billing")
+        await web.broadcast(b"", "pay.new")
+    [warning] = logged(caplog, "store.bypassed")
+    assert "override put_outbox_value too" in warning
