@@ -60,7 +60,7 @@ from plumtree_quic.net.udp import SOCKET_BUFFER_BYTES, open_socket, reaches_sock
 from plumtree_quic.node import Node
 from plumtree_quic.node.expiry import ca_expiries, crl_expiries
 from plumtree_quic.node.instance import bind_first_free, is_address_in_use
-from plumtree_quic.node.state_dir import read_epoch
+from plumtree_quic.node.state_dir import missing_parents, read_epoch
 from plumtree_quic.node.state_dir_permissions import writable_by_others
 from plumtree_quic.security.audit import AuditLog
 from plumtree_quic.security.pki.ca_versions import last_version
@@ -75,6 +75,7 @@ from plumtree_quic.security.pki.identity import OWN_IDENTITY
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.policy_file import MAX_POLICY_BYTES
 from plumtree_quic.store.factory import STORE_FILE
+from plumtree_quic.store.hints import write_error_hint
 from plumtree_quic.store.sqlite_schema import verify_file
 
 # Warn early enough to leave time for fixing a broken renewal.
@@ -258,7 +259,7 @@ def _check_node_settings(settings: Settings) -> Iterator[Finding]:
         yield _passed("settings", "the configuration is valid")
         yield from _check_keep_for(settings)
     if settings.node.security_log is not None:
-        yield _check_security_log(settings.node.security_log)
+        yield _check_security_log(settings.node.security_log, settings.node.state_dir)
 
 
 def _check_keep_for(settings: Settings) -> Iterator[Finding]:
@@ -304,17 +305,22 @@ def _check_policy(file: str, config: PlumtreeConfig, credentials: Credentials) -
             )
 
 
-def _check_security_log(log_file: str) -> Finding:
+def _check_security_log(log_file: str, state_dir: str | None) -> Finding:
     """Open the log as a node would. Remove the file afterward if it did not exist before."""
     path = Path(os.path.realpath(log_file))
     try:
-        existed = path.exists()
-        AuditLog(path, lambda: 0)
-        if not existed:
-            path.unlink()
+        if state_dir is not None and missing_parents(path, Path(state_dir)):
+            # The node would create those directories.
+            tempfile.TemporaryFile(dir=_nearest_existing_directory(path)).close()
+        else:
+            existed = path.exists()
+            AuditLog(path, lambda: 0)
+            if not existed:
+                path.unlink()
     except OSError as error:
         message = f"{log_file} cannot be written: {error.strerror}"
         fix = f"choose a file that uid {os.geteuid()} can write, in an existing directory"
+        fix = write_error_hint(error, fix)
         return Finding("security log", Severity.FAILURE, message, fix)
     return _passed("security log", f"{log_file} is writable")
 
@@ -372,7 +378,7 @@ def _check_state_dir(settings: Settings, *, is_running: bool) -> Iterator[Findin
     except OSError as error:
         message = f"{existing_dir} cannot be written: {error.strerror}"
         fix = f"grant uid {os.geteuid()} write permission, or choose another directory"
-        yield Finding("state_dir", Severity.FAILURE, message, fix)
+        yield Finding("state_dir", Severity.FAILURE, message, write_error_hint(error, fix))
         return
     try:
         read_epoch(directory)

@@ -33,6 +33,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node.state_dir_permissions import warn_if_writable
 from plumtree_quic.proto.membership.members import MAX_EPOCH_SKEW_MS
+from plumtree_quic.store.hints import write_error_hint
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -121,6 +122,14 @@ class StateDir:
         except OSError as error:
             raise self._unusable_error(error)
 
+    def create_parents(self, file: Path) -> None:
+        """Create the directories that `file` needs, if it is in this one. Raises ConfigError."""
+        try:
+            for directory in missing_parents(file, self.path):
+                directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        except OSError as error:
+            raise self._unusable_error(error)
+
     def try_lock(self) -> int | None:
         """Create and lock the directory. Return None if another process holds the lock."""
         self._create()
@@ -156,10 +165,8 @@ class StateDir:
             os.close(adoption_fd)
 
     def _unusable_error(self, error: OSError) -> ConfigError:
-        return ConfigError(
-            f"state_dir {str(self.path)!r} cannot be used: {error.strerror}; "
-            "use a directory that this process can write to"
-        )
+        hint = write_error_hint(error, "use a directory that this process can write to")
+        return ConfigError(f"state_dir {str(self.path)!r} cannot be used: {error.strerror}; {hint}")
 
     def begin_epoch(self, epoch: int) -> int:
         """Save and return `epoch`, or the previous epoch plus 1 if that is higher.
@@ -282,6 +289,16 @@ class StateDir:
 
 class _InvalidPeersFile(Exception):
     """The peers file is unusable. The message gives the reason."""
+
+
+def missing_parents(file: Path, state_dir: Path) -> list[Path]:
+    """Return the missing directories from `state_dir` down to `file`, or [] if it is elsewhere."""
+    # A dangling link may point to a volume that is not mounted, so do not create its target.
+    if os.path.islink(state_dir) and not os.path.exists(state_dir):
+        return []
+    root = os.path.realpath(state_dir)
+    parents = reversed(Path(os.path.realpath(file)).parents)
+    return [each for each in parents if each.is_relative_to(root) and not os.path.exists(each)]
 
 
 def lock_file(path: Path) -> int | None:

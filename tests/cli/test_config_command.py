@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import errno
 import json
 import os
 import pty
@@ -18,7 +19,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
-from plumtree_quic import Node, PlumtreeConfig, QuicConfig
+from plumtree_quic import ConfigError, Node, PlumtreeConfig, QuicConfig
 from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.admin.http import HttpServer
 from plumtree_quic.cli.main import run
@@ -327,6 +328,39 @@ def test_unwritable_directory_fails(capsys):
         findings = run_check(capsys, *flags)
         assert findings["state_dir"][0][0] == "failure"
         assert findings["security log"][0][0] == "failure"
+
+
+@pytest.mark.parametrize("log", ["state/x.log", "state/logs/x.log", "link/state/x.log"])
+def test_security_log_may_be_in_a_missing_state_directory(capsys, log):
+    Path("link").symlink_to(".")
+    assert run_check(capsys, "--security-log", log)["security log"][0][0] == "pass"
+    assert not Path("state").exists()
+    Node.from_env({**os.environ, "PLUMTREE_SECURITY_LOG": log})
+    modes = [path.stat().st_mode & 0o777 for path in (Path("state"), Path(log).parent, Path(log))]
+    assert modes == [0o700, 0o700, 0o600]
+
+
+@pytest.mark.parametrize(
+    ("state_dir", "log"),
+    [("state", "state2/x.log"), ("state", "state/../logs/x.log"), ("link", "link/x.log")],
+)
+def test_no_other_directory_is_created_for_the_security_log(capsys, state_dir, log):
+    Path("link").symlink_to("unmounted")
+    findings = run_check(capsys, "--state-dir", state_dir, "--security-log", log)
+    assert findings["security log"][0][0] == "failure"
+    with pytest.raises(ConfigError, match="cannot be written"):
+        Node.from_env({**os.environ, "PLUMTREE_STATE_DIR": state_dir, "PLUMTREE_SECURITY_LOG": log})
+    assert {path.name for path in Path().iterdir()} == {"certs", "link"}
+
+
+def test_full_disk_advises_freeing_space(capsys, monkeypatch):
+    def fail(**_options):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr("tempfile.TemporaryFile", fail)
+    findings = run_check(capsys, "--security-log", "state/x.log")
+    for check in ("state_dir", "security log"):
+        assert findings[check][0][1].endswith("; free some space or enlarge the volume")
 
 
 def test_security_log_must_be_a_file_and_is_left_unchanged(capsys):

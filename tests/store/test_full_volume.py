@@ -5,6 +5,7 @@ Each scenario runs in a process with its own mount namespace.
 
 import asyncio
 import contextlib
+import itertools
 import os
 import shutil
 import signal
@@ -15,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from plumtree_quic import HealthStatus, PlumtreeConfig, StoreError, TimedOut
+from plumtree_quic import ConfigError, HealthStatus, PlumtreeConfig, StoreError, TimedOut
 from plumtree_quic.node import status
 from plumtree_quic.store import sqlite
 from plumtree_quic.store.sqlite import SqliteStore
@@ -322,6 +323,42 @@ async def declared_work_fills_the_volume_and_a_replica_frees_it(volume):
         await until(lambda: not store.failing and not store.waiting_bytes)
         await web.broadcast(b"x", "events")
         await until(lambda: b"x" in worker.handled)
+
+
+async def check_startup_advice(volume, exhaust):
+    """Start with ever more room, so that each step of the startup fails in turn."""
+    pki = Pki("test")
+    for has_store in (False, True):
+        for room in itertools.count():
+            exhaust(room)
+            state_dir = volume / "state"
+            store = SqliteStore(state_dir / "messages.db") if has_store else None
+            config = PlumtreeConfig.lan(shutdown_timeout=1.0)
+            try:
+                async with nodes.node(pki, "a", config, state_dir=state_dir, store=store):
+                    break
+            except (ConfigError, StoreError) as error:
+                message = str(error)
+            finally:
+                shutil.rmtree(state_dir, ignore_errors=True)
+            assert "; free some space" in message, message
+        assert room > 0
+
+
+@scenario
+async def start_without_free_blocks_advises_freeing_space(volume):
+    def exhaust(room):
+        (volume / "other").write_bytes(bytes(VOLUME_BYTES - room**2 * 4_096))
+
+    await check_startup_advice(volume, exhaust)
+
+
+@scenario
+async def start_without_free_inodes_advises_freeing_space(volume):
+    def exhaust(room):
+        subprocess.run(["mount", "-o", f"remount,nr_inodes={room + 1}", volume], check=True)
+
+    await check_startup_advice(volume, exhaust)
 
 
 @pytest.mark.slow
