@@ -132,6 +132,8 @@ def stream(
         _send(connection, request)
         _read_response(lines, path)
         for line in lines:
+            if not line.endswith(b"\n"):
+                raise LinkError(f"the node at {path} stopped before it had sent all messages")
             value = json.loads(line)
             yield _check_response(value) if "ok" in value else value
 

@@ -62,9 +62,11 @@ logger = logging.getLogger("plumtree_quic")
 
 # Enough for 64 KiB of payload in base64 plus the other fields.
 _MAX_LINE_BYTES = 128 * 1024
-# A subscriber whose backlog exceeds either limit is disconnected with an error. Not tuned.
-_MAX_SUBSCRIPTION_MESSAGES = 1_024
-_MAX_SUBSCRIPTION_BYTES = 64 << 20
+# A subscription with "since" leaves its backlog in the store, so a small buffer is enough.
+_READ_AHEAD_MESSAGES = 1_024
+_READ_AHEAD_BYTES = 64 << 20
+# Writes to a fast reader never suspend, so yield to the event loop after this many.
+_WRITES_PER_TURN = 1_024
 _REPORTS = {
     "status": reports.status,
     "members": reports.members,
@@ -321,9 +323,20 @@ class ControlServer:
             eof_task.add_done_callback(lambda _: messages.close())
             try:
                 await _write(writer, {"ok": True})
+                written = 0
                 async for item in messages:
                     encoded = _encode_gap(item) if isinstance(item, Gap) else _encode_message(item)
                     await _write(writer, encoded)
+                    written += 1
+                    if written % _WRITES_PER_TURN == 0:
+                        await asyncio.sleep(0)
+            except asyncio.CancelledError:
+                # The command cannot be told, because its socket is full.
+                if count := messages.pending:
+                    text = "stopping with %d messages that a subscribe command has not read"
+                    extra = {"event": "subscription.dropped", "dropped": count}
+                    logger.warning(text, count, extra=extra)
+                raise
             finally:
                 eof_task.cancel()
                 await asyncio.gather(eof_task, return_exceptions=True)
@@ -332,15 +345,14 @@ class ControlServer:
         topic = request.get("topic")
         order = request.get("order", "unordered")
         topics = topic if topic is None or isinstance(topic, list) else str(topic)
-        since = request.get("since")
-        subscribe = partial(
-            self._node.subscribe,
-            topics,
-            own=request.get("own", False),
-            buffer=_MAX_SUBSCRIPTION_MESSAGES,
-            buffer_bytes=_MAX_SUBSCRIPTION_BYTES,
-            since=float(since) if since is not None else None,
-        )
+        subscribe = partial(self._node.subscribe, topics, own=request.get("own", False))
+        if (since := request.get("since")) is not None:
+            subscribe = partial(
+                subscribe,
+                since=float(since),
+                buffer=_READ_AHEAD_MESSAGES,
+                buffer_bytes=_READ_AHEAD_BYTES,
+            )
         if order == "fifo":
             return subscribe(order="fifo")
         if order != "unordered":

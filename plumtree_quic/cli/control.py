@@ -159,6 +159,9 @@ def subscribe(
     """Print new messages from other nodes until the node stops.
 
     With --count, exits with 1 if the node stops before that many messages have arrived.
+
+    The node buffers up to 262,144 unread messages or 256 MiB, and discards them when it stops. The
+    command exits with 1 if it falls further behind.
     """
     received_count = 0
     order = "fifo" if fifo else "unordered"

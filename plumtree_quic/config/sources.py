@@ -170,7 +170,8 @@ def _read_file(cls: type[Any], filename: str, source: str) -> RawSettings:
     except ConfigError as error:
         raise ConfigError(f"{source}: {error}")
     if {"allow", "deny", "deny_certificates"} & document.keys():
-        raise ConfigError(f"{source}: {filename} is a policy file; pass it with --policy")
+        option = "--policy" if source == "--config" else f"{ENV_PREFIX}POLICY"
+        raise ConfigError(f"{source}: {filename} is a policy file; pass it with {option}")
     schema = _file_schema(cls)
     raw: RawSettings = {}
     for name, value in document.items():

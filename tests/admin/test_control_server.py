@@ -14,6 +14,7 @@ from plumtree_quic import AsyncClient, ConfigError, LinkError, PlumtreeConfig, P
 from plumtree_quic.admin import client_sessions, control_client, permissions
 from plumtree_quic.admin.control_client import send_request, socket_path, stream
 from plumtree_quic.admin.control_server import ControlServer
+from plumtree_quic.api.subscribe import MAX_SUBSCRIPTION_BYTES
 from plumtree_quic.ids import member_key
 from plumtree_quic.node import Message
 from plumtree_quic.store.contract import StoredBundle
@@ -314,9 +315,52 @@ async def test_lagging_subscriber_gets_an_error_and_is_closed(node, path):
         writer.write(b'{"op": "subscribe"}\n')
         await reader.readline()
         (subscription,) = inside.subscriptions(node)
-        while subscription in inside.subscriptions(node):
-            subscription.put(Message(node.id, 1, 1, "t", b"x", 1, 0.0))
+        subscription.put(Message(node.id, 1, 1, "t", b"x", 1, 0.0))
+        subscription.put(Message(node.id, 1, 2, "t", bytes(MAX_SUBSCRIPTION_BYTES), 1, 0.0))
+        assert subscription not in inside.subscriptions(node)
         async with asyncio.timeout(WAIT_S):
             while "ok" not in (response := json.loads(await reader.readline())):
                 assert response["topic"] == "t"
         assert "behind" in response["error"]
+        assert "=" not in response["error"]  # the command has no keyword arguments
+
+
+@pytest.mark.parametrize("order", ["unordered", "fifo"])
+async def test_subscriber_survives_a_burst(node, path, order):
+    payloads = [b"%d" % number for number in range(10_000)]
+    async with connected(path) as (reader, writer), asyncio.timeout(WAIT_S):
+        writer.write(json.dumps({"op": "subscribe", "own": True, "order": order}).encode() + b"\n")
+        await reader.readline()
+        await node.broadcast_many(payloads, "t")
+        for payload in payloads:
+            assert base64.b64decode(json.loads(await reader.readline())["payload"]) == payload
+
+
+async def test_backlog_that_a_stop_discards_is_logged(node, control, path, caplog):
+    async with connected(path) as (reader, writer):
+        writer.write(b'{"op": "subscribe"}\n')
+        await reader.readline()
+        (subscription,) = inside.subscriptions(node)
+        for seq in range(100):
+            subscription.put(Message(node.id, 1, seq, "t", bytes(65_536), 1, 0.0))
+        await control.close()
+        await reader.read()
+    assert "that a subscribe command has not read" in caplog.text
+
+
+async def test_since_without_a_store_advises_only_the_setting(path):
+    with pytest.raises(PlumtreeError, match=r"^[^=]*set storage\.enabled[^=]*$"):
+        await asyncio.to_thread(next, stream(path, None, since=0))
+
+
+async def test_stream_that_ends_within_a_message_is_an_error(tmp_path):
+    async def serve(reader, writer):
+        for _request in ("ping", "subscribe"):
+            await reader.readline()
+            writer.write(b'{"ok": true}\n')
+        writer.write(b'{"id": "a/')
+        writer.close()
+
+    async with await asyncio.start_unix_server(serve, socket_path(tmp_path)):
+        with pytest.raises(LinkError, match="before it had sent all messages"):
+            await asyncio.to_thread(list, stream(socket_path(tmp_path), None))

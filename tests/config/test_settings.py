@@ -162,6 +162,11 @@ def test_invalid_file_error_has_the_location_and_a_suggestion(file, text, expect
     assert expected in str(caught.value)
 
 
+def test_policy_in_the_config_variable_is_not_advised_to_use_a_flag(file):
+    with pytest.raises(ConfigError, match="pass it with PLUMTREE_POLICY"):
+        Settings.read({"PLUMTREE_CONFIG": str(file("[[allow]]"))})
+
+
 def test_missing_file_error_names_the_variable():
     with pytest.raises(
         ConfigError, match=r"^PLUMTREE_CONFIG: nowhere.toml cannot be read: No such"
