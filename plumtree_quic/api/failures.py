@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 import attrs
 
+from plumtree_quic.errors import escape
 from plumtree_quic.ids import NodeId
 from plumtree_quic.rates import Throttle
 
@@ -57,6 +58,7 @@ class Failures:
         self.payloads_invalid += 1
         if self.should_log(f"payload for {label}"):
             extra = {"event": "payload.invalid", "peer": origin, **(fields or {})}
+            reason = escape(str(reason))
             logger.warning("%s rejected a payload from %s: %s", label, origin, reason, extra=extra)
 
     def on_key_error(self, label: str, error_type: type[BaseException]) -> None:

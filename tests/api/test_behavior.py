@@ -525,6 +525,16 @@ async def test_typed_subscriber_can_give_up_in_a_retry(api, caplog):
     await until(lambda: not api.unacknowledged())
 
 
+async def test_text_of_give_up_is_escaped_in_the_log(api, caplog):
+    def handle(message):
+        raise GiveUp("café\nforged\x1b[2J")
+
+    await api.subscriber(handle)
+    await api.publish(1)
+    (record,) = await logged(caplog, "subscriber.error")
+    assert r"café\nforged\x1b[2J" in record.getMessage()
+
+
 @typed
 def wants_a_list(numbers: list[int]):
     pass
