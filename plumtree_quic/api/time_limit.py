@@ -1,6 +1,8 @@
-"""Enforces a subscriber's `timeout` by canceling the task that runs the call."""
+"""Enforces a subscriber's `timeout` by canceling the task that runs the call.
 
-import asyncio
+asyncio is imported on first use, because a blocking client loads this module without needing it.
+"""
+
 from collections.abc import Awaitable, Callable
 from typing import cast
 
@@ -16,6 +18,8 @@ class _Canceler:
     """Cancels the current task after `timeout_s`, and keeps doing so until `close`."""
 
     def __init__(self, timeout_s: float) -> None:
+        import asyncio
+
         task = asyncio.current_task()
         assert task is not None
         self.count = 0
@@ -44,6 +48,8 @@ def with_timeout(
     """
     if timeout_s is None:
         return function
+    import asyncio
+
     text = f"the call did not finish within its timeout of {timeout_s:g} s"
 
     async def call(message: Message) -> None:

@@ -13,7 +13,7 @@ def parse_timeout(timeout: object) -> float:
     """Return a timeout in seconds. Raises ConfigError if it is invalid."""
     if isinstance(timeout, int | float) and 0 <= timeout < _MAX_TIMEOUT_S and timeout is not True:
         return timeout
-    # Imported lazily: it is slow to load, and most clients never need it.
+    # Imported lazily: it is slow to load, and importing `Client` must stay cheap.
     from plumtree_quic.config.arguments import check_timeout
 
     timeout_s = check_timeout(timeout)

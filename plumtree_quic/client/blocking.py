@@ -83,7 +83,7 @@ class Client:
         timeout: float = 10.0,
         tracer: "Tracer | None" = None,
     ) -> None:
-        from plumtree_quic.client import calls, receipts
+        from plumtree_quic.client import calls, preload, receipts  # noqa: F401
         from plumtree_quic.client.transport import thread_connection
         from plumtree_quic.concurrency.paths import absolute_path
 
@@ -250,7 +250,6 @@ class Client:
                 connection is only logged.
         """
         from plumtree_quic.api.subscribe import SubscribeOptions
-        from plumtree_quic.client import preload  # noqa: F401
         from plumtree_quic.client.subscriptions import ClientSubscription
 
         check_on_gap(on_gap, in_thread=True)
@@ -361,9 +360,8 @@ class Client:
         `dead_letter`, see `Node.subscriber`, as for a `TypedTopic`. A client cannot join a `group`.
         """
         from plumtree_quic.api.subscribe import subscriber_for
-        from plumtree_quic.client import preload  # noqa: F401
         from plumtree_quic.client.subscribers.subscriber import Subscriber
-        from plumtree_quic.concurrency.user_code import check_subscriber_decorator
+        from plumtree_quic.concurrency.user_code import check_function, check_subscriber_decorator
 
         check_subscriber_decorator("client", topic)
         options = {"own": own, "order": order, "since": since, "ack": ack, "name": name}
@@ -380,6 +378,13 @@ class Client:
             receive = subscriber_for(topic, function)
             subscriber = Subscriber(topic, receive, on_gap, options, work, self._spans)
             workers.check_thread_support()
+            try:
+                # The subscriber's thread must not import it; see preload.py.
+                import asyncio  # noqa: F401
+            except (ImportError, OSError):
+                is_async = check_function("function", receive, "message")
+                if is_async:
+                    raise
             # Do not start a durable subscription in gunicorn's master. Only one process can have it
             # open, so gunicorn's workers would be locked out. Under gevent, the master would not
             # even process the messages.

@@ -1,8 +1,7 @@
 """Builds the requests, and parses the responses, of the operations that both clients share.
 
 Each function validates its arguments in the caller's thread and returns an `Operation` to run on a
-`Connection`. Slow imports are deferred, because many clients only publish. List each of them in
-preload.py.
+`Connection`. List each deferred import in preload.py.
 """
 
 import base64

@@ -1,8 +1,8 @@
-"""Imports every module that a call of a blocking `Client` would import on first use.
+"""Imports every module that a call of a client would import on first use, except asyncio.
 
-A client that only publishes defers these imports to start quickly. Once it has threads, it cannot:
-gunicorn applies gevent's patch while they run. That changes a thread's ident, so a thread that is
-importing can no longer release its import lock ("cannot release un-acquired lock").
+Clients load this when they are created, because a later import can fail. A process that has dropped
+its privileges may be unable to read the files. And gunicorn applies gevent's patch while threads
+run, which changes their idents, so that they cannot release an import lock.
 """
 
 # ruff: noqa: F401
@@ -12,6 +12,7 @@ import plumtree_quic.api.members
 import plumtree_quic.api.work
 import plumtree_quic.client.maps
 import plumtree_quic.client.protocol.failed_jobs
+import plumtree_quic.client.subscribers.threads
 import plumtree_quic.client.subscriptions
 import plumtree_quic.config.encoding_advice
 import plumtree_quic.messages.groups

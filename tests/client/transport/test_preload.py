@@ -1,4 +1,4 @@
-"""The threads of a blocking `Client` never import, because gevent may patch them meanwhile."""
+"""Clients import nothing late: gevent may patch their threads, or they may drop privileges."""
 
 import pytest
 
@@ -41,16 +41,58 @@ NOT_ON_CALL_PATHS = {
     "subprocess",
     "tomllib",
 }
-FOR_SUBSCRIBERS = {
-    "asyncio",
-    "plumtree_quic.client.subscribers.subscriber",
-    "plumtree_quic.client.subscribers.threads",
-}
+BLOCK_IMPORTS = """
+from importlib.machinery import BuiltinImporter, FrozenImporter
+sys.meta_path[:] = [BuiltinImporter, FrozenImporter]
+"""
 
 
 @pytest.mark.parametrize(
-    ("call", "expected"), [("subscriber('t', print)", set()), ("subscribe('t')", FOR_SUBSCRIBERS)]
+    ("call", "expected"), [("subscriber('t', print)", set()), ("subscribe('t')", {"asyncio"})]
 )
 async def test_no_deferred_import_remains_once_a_thread_runs(node, tmp_path, call, expected):
     missing = await output_of(SCRIPT.format(call=call), tmp_path)
     assert set(missing.split()) - NOT_ON_CALL_PATHS == expected
+
+
+async def test_client_works_once_modules_are_unreadable(node, tmp_path):
+    script = f"""
+import queue, sys
+from plumtree_quic import Client
+
+client = Client(sys.argv[1], timeout=60)
+{BLOCK_IMPORTS}
+received = queue.Queue()
+messages = client.subscribe("t", own=True)
+client.subscriber("t", received.put, own=True, concurrency=2, retries=1)
+client.broadcast_many([bytearray(b"x")], "t", headers=dict(a="b"))
+client.members(), client.health(), client.shared_map("flags")
+print(messages.get(60).payload, received.get().payload)
+
+async def handle(message): ...
+try:
+    client.subscriber("t", handle)
+except ImportError as error:
+    print(error.name)
+"""
+    assert await output_of(script, tmp_path) == "b'x' b'x'\nasyncio"
+
+
+async def test_async_client_works_once_modules_are_unreadable(node, tmp_path):
+    script = f"""
+import asyncio, sys
+from plumtree_quic import AsyncClient
+
+client = AsyncClient(sys.argv[1], timeout=60)
+{BLOCK_IMPORTS}
+async def main():
+    received = asyncio.Queue()
+    client.subscriber("t", received.put, own=True, concurrency=2, timeout=60)
+    async with client:
+        await client.members(), await client.health(), client.shared_map("flags")
+        await client.broadcast(b"x", "t")
+        print((await received.get()).payload)
+
+asyncio.run(main())
+"""
+    assert await output_of(script, tmp_path) == "b'x'"
