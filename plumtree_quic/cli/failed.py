@@ -8,6 +8,7 @@ import click
 from plumtree_quic.admin.failed_instances import InstanceJobs
 from plumtree_quic.api.work import check_group_name
 from plumtree_quic.cli.control import state_dir_option
+from plumtree_quic.cli.lines import read_lines
 from plumtree_quic.client.protocol.failed_jobs import pack_ids
 from plumtree_quic.errors import ConfigError, PlumtreeError, escape
 
@@ -60,7 +61,7 @@ def failed(
     if (retry or discard) and limit is not None:
         raise click.UsageError("--limit applies only to the list")
     if ids == ("-",):
-        ids = tuple(line.split()[0] for line in sys.stdin if line.strip())
+        ids = tuple(line.split(maxsplit=1)[0] for line in read_lines(sys.stdin) if line.strip())
     pack_ids(ids)  # raises if an ID is malformed
     try:
         result = InstanceJobs.fetch(state_dir, group, 0 if is_all else limit)

@@ -18,6 +18,7 @@ from plumtree_quic.cli.bench.processes import local_cluster
 from plumtree_quic.cli.bench.summary import print_summary
 from plumtree_quic.cli.bench.workload import Workload
 from plumtree_quic.cli.flags import json_option, read_settings, set_option
+from plumtree_quic.cli.lines import read_lines
 from plumtree_quic.config import PRESETS, Settings
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.security.certs import KEY_TYPES
@@ -77,7 +78,8 @@ def cluster(
         raise ConfigError(f"{reports[0].name}: FILE arguments require --merge")
     if plot is not None:
         check_plot_path(plot)
-    result = merge_reports(line for each in reports for line in each) if merge else _run(**flags)
+    lines = (line for file in reports for line in read_lines(file))
+    result = merge_reports(lines) if merge else _run(**flags)
     if as_json:
         click.echo(json.dumps({key: value for key, value in result.items() if key != "curves"}))
     else:
