@@ -18,6 +18,7 @@ from plumtree_quic.config import (
     unknown_name_error,
 )
 from plumtree_quic.config.normalize import clean, expand_path
+from plumtree_quic.config.raw import parse_size
 from plumtree_quic.config.sources import read_file_setting
 from plumtree_quic.errors import ConfigError, quote
 
@@ -53,6 +54,19 @@ class NodeSettingOption(click.Option):
             if value := read_file_setting(PlumtreeConfig, name):
                 return value
         return super().get_default(ctx, call)
+
+
+class SizeRange(click.IntRange):
+    """Parameter type for sizes such as 100 or 2MiB. The bounds are in bytes."""
+
+    name = "size"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the size in bytes."""
+        try:
+            return super().convert(parse_size(str(value)), param, ctx)
+        except ConfigError as error:
+            self.fail(str(error), param, ctx)
 
 
 def file_path(text: str) -> str:

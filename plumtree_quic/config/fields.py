@@ -57,8 +57,7 @@ def optional_seconds_field(low: float, high: float) -> Any:
     return attrs.field(default=None, converter=_to_float, validator=check, metadata=metadata)
 
 
-def count_field(default: int | None, low: int, high: int, *, optional: bool = False) -> Any:
-    """An integer from `low` to `high`. With `optional`, None is also allowed."""
+def _integer_between(low: int, high: int, *, optional: bool = False) -> Any:
     allowed = f"{low} to {high}" + (", or None" if optional else "")
 
     def check(_instance: object, field: "attrs.Attribute[Any]", value: object) -> None:
@@ -67,7 +66,18 @@ def count_field(default: int | None, low: int, high: int, *, optional: bool = Fa
         if type(value) is not int or not low <= value <= high:
             raise invalid_setting(field.name, value, f"an integer, {allowed}")
 
-    return attrs.field(default=default, validator=check)
+    return check
+
+
+def count_field(default: int | None, low: int, high: int, *, optional: bool = False) -> Any:
+    """An integer from `low` to `high`. With `optional`, None is also allowed."""
+    return attrs.field(default=default, validator=_integer_between(low, high, optional=optional))
+
+
+def size_field(default: int, low: int, high: int) -> Any:
+    """A size in bytes. Strings may have a unit, as in ``2MiB``."""
+    validator = _integer_between(low, high)
+    return attrs.field(default=default, validator=validator, metadata={"size": True})
 
 
 def one_of(values: tuple[object, ...]) -> Any:

@@ -27,7 +27,6 @@ _PLACEHOLDER = re.compile(
 _VARIABLE = re.compile(r"\$(?:\{([A-Za-z_]\w*)\}|([A-Za-z_]\w*))", re.ASCII)
 _SEPARATORS = re.compile(r"[\s,;]+")
 
-_SIZE = re.compile(r"(\d[\d_]*)\s*(?:([kmgt])(i?)b|b|bytes)", re.ASCII | re.IGNORECASE)
 _EXPONENT = re.compile(r"\d+(?:\.\d+)?e\+?\d{1,2}", re.ASCII | re.IGNORECASE)
 
 
@@ -208,9 +207,6 @@ def _exists_literally(path: str, offset: int) -> bool:
 
 def number_hint(text: str) -> str:
     """Suggest how to rewrite an unparsable number, or return ""."""
-    if match := _SIZE.fullmatch(text):
-        factor = (1024 if match[3] else 1000) ** " kmgt".index((match[2] or " ").lower())
-        return f"; write {int(match[1].replace('_', '')) * factor}"
     if _EXPONENT.fullmatch(text) and float(text).is_integer():
         return f"; write {float(text):.0f}"
     if re.fullmatch(r"\d{1,3}([ ,.']\d{3})+", text, re.ASCII):

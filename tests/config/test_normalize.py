@@ -121,7 +121,7 @@ def test_integer_is_parsed_as_in_toml(written, value):
 @pytest.mark.parametrize(
     ("written", "suffix"),
     [
-        ("1 MiB", "; write 1048576"), ("64KB", "; write 64000"), ("1e3", "; write 1000"),
+        ("1 MiB", "an integer"), ("64KB", "an integer"), ("1e3", "; write 1000"),
         ("10,000", "; write 10000, without separators"), ("10s", "an integer"),
         ("1000 # of them", "an integer"),
     ],

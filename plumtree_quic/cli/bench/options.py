@@ -11,7 +11,7 @@ from click.core import ParameterSource
 
 from plumtree_quic.cli.bench.load import TIMESTAMP_BYTES
 from plumtree_quic.cli.bench.workload import Workload
-from plumtree_quic.cli.flags import duration_between, file_path, with_options
+from plumtree_quic.cli.flags import SizeRange, duration_between, file_path, with_options
 from plumtree_quic.config import PlumtreeConfig, Settings
 from plumtree_quic.errors import ConfigError
 
@@ -42,10 +42,10 @@ def workload_options(command: _Command) -> _Command:
         ),
         click.option(
             "--size",
-            type=click.IntRange(min=TIMESTAMP_BYTES),
+            type=SizeRange(min=TIMESTAMP_BYTES),
             default=1024,
             show_default=True,
-            help="Message size in bytes. The content is random.",
+            help="Message size, in bytes or with a unit (16KiB). The content is random.",
         ),
         click.option(
             "--payload",
