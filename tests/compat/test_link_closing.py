@@ -5,12 +5,14 @@ import pytest
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig
 from plumtree_quic.proto.effects import Disconnect, Shed
 from plumtree_quic.security.certs import DevCa
+from tests.compat.conftest import between
 from tests.compat.test_together import cluster  # noqa: F401
 from tests.rigs import inside
 from tests.rigs.waiting import until
 
 
 @pytest.mark.slow
+@between("0.1.0", "0.4.0")
 async def test_link_to_a_release_closes_without_a_handshake(released, tmp_path, cluster):  # noqa: F811
     ca_dir = tmp_path / "ca"
     ca = DevCa.create(ca_dir)
