@@ -23,6 +23,7 @@ from typing import NamedTuple
 _IS_LINUX = sys.platform == "linux"
 _IS_MACOS = sys.platform == "darwin"
 _CGROUP_ROOT = Path("/sys/fs/cgroup")
+_PROC_STAT = Path("/proc/stat")
 
 # --- Unix sockets ---------------------------------------------------------------------------------
 
@@ -257,6 +258,7 @@ SLEEP_CLOCK: int | None = getattr(
 _F_FULLFSYNC = 51  # bsd/sys/fcntl.h
 _TIMEX = struct.Struct("Illlli")  # struct timex up to `status`; identical on both systems
 _STA_UNSYNC = 0x0040
+_CPUCLOCK_PROF = -8  # make_process_cpuclock(0, CPUCLOCK_PROF) in Linux
 
 
 def sync(descriptor: int) -> None:
@@ -338,6 +340,23 @@ def cpu_limits() -> list[tuple[str, float]]:
             if quota > 0:
                 limits.append((f"{machine} cgroup {files[0].stat().st_ino}", quota / period))
     return limits
+
+
+def sampled_cpu_s() -> dict[str, float]:
+    """Return this process's CPU time ("own") and that of "all" within its affinity, or else {}.
+
+    The kernel samples both at its timer ticks, so they are comparable. Under a periodic load, they
+    can be far from the exact `time.process_time`.
+    """
+    if not _IS_LINUX:
+        return {}
+    try:
+        rows = {name: row for name, *row in map(str.split, _PROC_STAT.read_text().splitlines())}
+        # The first three columns are user, nice and system time: proc_stat(5).
+        ticks = sum(int(each) for cpu in os.sched_getaffinity(0) for each in rows[f"cpu{cpu}"][:3])
+        return {"own": time.clock_gettime(_CPUCLOCK_PROF), "all": ticks / os.sysconf("SC_CLK_TCK")}
+    except (OSError, KeyError, ValueError):
+        return {}
 
 
 def memory_map() -> str:

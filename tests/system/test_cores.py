@@ -26,3 +26,19 @@ def test_lower_of_affinity_and_quota_counts(files, cores, tmp_path, monkeypatch)
     monkeypatch.setattr(system, "_CGROUP_ROOT", tmp_path)
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {0, 1, 2, 3})
     assert min(dict(system.cpu_limits()).values()) == cores
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize(
+    ("row", "seconds"),
+    [
+        ("cpu1 100 60 40 500 100 100 50 50 7 7", 2),
+        ("cpu2 7 7 7 500 100 100 50 50 7 7", None),
+        ("cpu1 a b c d", None),
+    ],
+)
+def test_sampled_cpu_time_covers_only_the_affinity(row, seconds, tmp_path, monkeypatch):
+    (tmp_path / "stat").write_text(f"cpu  9 9 9 9 9 9 9 9\ncpu0 9 9 9 9 9 9 9 9\n{row}\nctxt 1\n")
+    monkeypatch.setattr(system, "_PROC_STAT", tmp_path / "stat")
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {1})
+    assert system.sampled_cpu_s().get("all") == seconds

@@ -54,9 +54,11 @@ class _Round:
         self._survivors = self._workers[: len(self._workers) - workload.kill]
         self._victims = self._workers[len(self._survivors) :]
         self._events: list[Event] = []
+        self._unreported_cpu_s = 0.0  # of killed and restarted nodes
 
     async def measure(self, on_start: Callable[[], None]) -> dict[str, Any]:
         workload = self._workload
+        cpu_at_start = time.process_time()
         await self._prepare()
         on_start()
         start_at = time.monotonic() + (PREPARATION_S if workload.rate else 0.0)
@@ -70,7 +72,9 @@ class _Round:
             for worker in self._publishers:
                 worker.send("resume")
         (reports, other_cpu_s), _ = await asyncio.gather(self._collect(), self._restart_victims())
-        return aggregate(workload, len(self._workers), reports, self._events, other_cpu_s)
+        overhead_cpu_s = time.process_time() - cpu_at_start + self._unreported_cpu_s
+        nodes = len(self._workers)
+        return aggregate(workload, nodes, reports, self._events, other_cpu_s, overhead_cpu_s)
 
     async def show_progress(self, on_progress: Callable[[int], None]) -> NoReturn:
         while True:
@@ -100,12 +104,17 @@ class _Round:
         for worker in self._survivors:
             worker.send("report")
         others = [worker for worker in self._cluster.workers if worker not in self._survivors]
-        return await _wait_all(self._survivors, "report"), sum(each.cpu_s for each in others)
+        reports = await _wait_all(self._survivors, "report")
+        for worker in others:
+            if not worker.killed:
+                self._unreported_cpu_s += worker.max_sampled_cpu_s()
+        return reports, sum(worker.cpu_s for worker in others)
 
     async def _kill(self, worker: WorkerProcess) -> None:
         await worker.check()  # a victim that crashed by itself is a failure
         self._events.append(Event("killed", worker.name, time.monotonic()))
         await worker.kill()
+        self._unreported_cpu_s += worker.max_sampled_cpu_s()
 
     async def _restart_victims(self) -> None:
         async def restart(worker: WorkerProcess) -> None:

@@ -98,6 +98,7 @@ class Participant:
         self._epochs: dict[str, int] = {}
         self._earlier_rounds: Counter[str] = Counter()
         self._started_at = 0.0
+        self._sampled_at_start: dict[str, float] = {"own": 0.0}
 
     async def run(self, work: Coroutine[Any, Any, _T]) -> _T:
         """Count deliveries on the started node until `work` ends, or the node fails."""
@@ -145,6 +146,12 @@ class Participant:
         """Count the CPU time so far as startup."""
         self.startup_cpu_s = time.process_time()
         self._started_at = time.monotonic()
+        self._sampled_at_start = system.sampled_cpu_s()
+
+    def sampled_cpu_s(self) -> dict[str, float]:
+        """Return the increase of `system.sampled_cpu_s` since `reset_cpu_time`."""
+        now = system.sampled_cpu_s()
+        return {key: now[key] - then for key, then in self._sampled_at_start.items() if key in now}
 
     async def send(
         self, workload: Workload, position: int, start_at: float, kill: KillHook | None = None
@@ -191,7 +198,7 @@ class Participant:
     def report(self) -> dict[str, Any]:
         """Return the figures of the current round, and the setup that produced them."""
         cpu_s = time.process_time() - self.startup_cpu_s
-        busy_cores = cpu_s / (time.monotonic() - self._started_at)
+        window_s = time.monotonic() - self._started_at
         peers = self.node.peers()
         return self.tally.report() | {
             "warmup": self._earlier_rounds,
@@ -201,7 +208,9 @@ class Participant:
             "rss_mb": system.peak_rss_mb(),
             "store_in_ram": self._store_path is not None and system.is_in_ram(self._store_path),
             "cpu_limits": system.cpu_limits(),
-            "busy_cores": busy_cores,
+            "busy_cores": cpu_s / window_s,
+            "window_s": window_s,
+            "sampled_cpu_s": self.sampled_cpu_s(),
             "setup": {
                 "version": plumtree_quic.__version__,
                 "python": platform.python_version(),

@@ -7,6 +7,7 @@ import os
 import signal
 import sys
 import tempfile
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
@@ -34,6 +35,8 @@ class WorkerProcess:
         self.node_id = ""
         self.delivered = 0
         self.cpu_s = 0.0
+        self._sampled_cpu_s = 0.0
+        self._sampled_at = time.monotonic()
         self.silent_s = 0.0
         self.killed = False
         self.events: list[dict[str, Any]] = []
@@ -52,6 +55,8 @@ class WorkerProcess:
             if event["event"] == "progress":
                 self.delivered = event["delivered"]
                 self.cpu_s = event["cpu_s"]
+                self._sampled_cpu_s = event["sampled_cpu_s"]
+                self._sampled_at = time.monotonic()
             else:
                 self.events.append(event)
             self._changed.set()
@@ -62,6 +67,10 @@ class WorkerProcess:
         assert self.process.stderr is not None
         async for line in self.process.stderr:
             self.stderr_lines.append(line.decode(errors="replace").rstrip())
+
+    def max_sampled_cpu_s(self) -> float:
+        """Return the sampled CPU time, assuming full use of a core since the last heartbeat."""
+        return self._sampled_cpu_s + time.monotonic() - self._sampled_at
 
     def send(self, op: str, **fields: Any) -> None:
         """Send a command. The result arrives as an event."""

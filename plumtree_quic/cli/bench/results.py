@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from plumtree_quic.cli.bench.latency import Timeline, percentile_ms
+from plumtree_quic.cli.bench.other_programs import other_programs_share
 from plumtree_quic.cli.bench.workload import Workload
 
 # The rate was missed if the run overran its schedule by this share, or was ever this far behind.
@@ -17,6 +18,8 @@ _MAX_OVERRUN = 0.05
 _MAX_BEHIND_S = 0.5
 # Beyond this utilization, a process waits longer for a core than it runs on one.
 _SATURATION = 0.8
+# Low enough to notice one busy process on four cores.
+_OTHER_PROGRAMS_SHARE = 0.2
 _MIN_ELAPSED_S = 1.0
 _TIMELINE_BINS = 100
 _MIN_MESSAGES_PER_BIN = 10
@@ -38,10 +41,12 @@ def aggregate(
     reports: Reports,
     events: Iterable[Event] = (),
     other_cpu_s: float = 0.0,
+    overhead_cpu_s: float = 0.0,
 ) -> dict[str, Any]:
     """Aggregate the results of `Participant.report`.
 
-    `other_cpu_s` was used by local nodes that have no report. The key "curves" is for the plot.
+    `other_cpu_s` was used by local nodes that have no report. `overhead_cpu_s` is an upper bound
+    for those nodes and the command together. The key "curves" is for the plot.
     """
     is_current = all("setup" in report for report in reports)
     senders = [report["sent"] for report in reports if report.get("sent")]
@@ -87,6 +92,7 @@ def aggregate(
         "cpu_s_startup": round(_total(reports, "cpu_startup_s"), 4),
         "deliveries_per_cpu_s": round(delivered / cpu_s, 1) if cpu_s else 0.0,
         **_utilization(reports if is_current else [], other_cpu_s / elapsed_s),
+        "cpu_other_programs": other_programs_share(reports, overhead_cpu_s) if is_current else None,
         "latency_ms": {
             "p50": percentile_ms(latencies, 0.50, max_latency_s),
             "p99": percentile_ms(latencies, 0.99, max_latency_s),
@@ -196,6 +202,11 @@ def _warnings(result: Mapping[str, Any], reports: Reports) -> list[str]:
         warnings.append(
             f"The nodes saturated a machine's cores ({result['cpu_utilization']:.0%} busy), so "
             "latency measures the scheduler. Use fewer nodes per machine, or a lower --rate."
+        )
+    if (result["cpu_other_programs"] or 0) >= _OTHER_PROGRAMS_SHARE:
+        warnings.append(
+            f"Other programs used about {result['cpu_other_programs']:.0%} of the nodes' cores "
+            "on a machine, which can distort latency and throughput. Rerun when it is idle."
         )
     if result["errors"]:
         counts = ", ".join(f"{count:,} {name}" for name, count in result["errors"].items())

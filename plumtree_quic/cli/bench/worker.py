@@ -74,7 +74,9 @@ class _Worker(Delegate):
         while True:
             await asyncio.sleep(_HEARTBEAT_INTERVAL_S)
             cpu_s = time.process_time() - self.participant.startup_cpu_s
-            _emit("progress", delivered=self.participant.tally.delivered, cpu_s=cpu_s)
+            sampled_cpu_s = self.participant.sampled_cpu_s().get("own", cpu_s)
+            delivered = self.participant.tally.delivered
+            _emit("progress", delivered=delivered, cpu_s=cpu_s, sampled_cpu_s=sampled_cpu_s)
 
     async def _serve(self) -> None:
         """Run each command in its own task, until the "stop" command or the end of stdin."""

@@ -167,3 +167,10 @@ def test_files_without_merge_are_rejected(tmp_path):
     done = CliRunner().invoke(cluster, [str(tmp_path / "a.log")])
     assert isinstance(done.exception, ConfigError)
     assert "--merge" in str(done.exception)
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+def test_members_measure_the_cpu_time_of_all_programs(outputs):
+    for output in outputs:
+        assert json.loads(output.splitlines()[0])["sampled_cpu_s"].keys() == {"own", "all"}

@@ -111,3 +111,43 @@ def test_run_without_a_delivery_can_be_plotted(tmp_path):
     nothing = report(delivered=0, latencies={}, timeline=Timeline().report(), last_at=None)
     draw(aggregate(PACED, 2, [nothing]), tmp_path / "plot.svg")
     assert "0 of 1,000" in (tmp_path / "plot.svg").read_text()
+
+
+def on_cpus(affinity, all_programs_cpu_s, window_s=10):
+    """Return the report of a node on two cores that used 1 s, which was sampled as 5 s."""
+    sampled = {"own": 5, "all": all_programs_cpu_s} if all_programs_cpu_s else {}
+    return report(cpu_limits=[(affinity, 2)], sampled_cpu_s=sampled, window_s=window_s)
+
+
+@pytest.mark.parametrize(
+    ("reports", "share"),
+    [
+        pytest.param([on_cpus("a cpus 3", 20)] * 2, 0.5, id="busy"),
+        pytest.param([on_cpus("a cpus 3", 11)] * 2, 0.05, id="members on one host"),
+        pytest.param([on_cpus("a cpus 3", 5), on_cpus("b cpus 3", 10)], 0.25, id="one busy host"),
+        pytest.param([on_cpus("a cpus 3", 5), on_cpus("a cpus c", 10)], 0.25, id="separate cores"),
+        pytest.param([on_cpus("a cpus 3", 10), on_cpus("a cpus 6", 9)], 0, id="overlapping cores"),
+        pytest.param([on_cpus("a cpus 3", 10), on_cpus("a cpus 3", 16, 13)], 0, id="late report"),
+        pytest.param(
+            [on_cpus("a cpus 3", 10), report(cpu_limits=[("a cpus 3", 2)], cpu_s=5)],
+            None,
+            id="older member",
+        ),
+        pytest.param([on_cpus("a", None)], None, id="not measured"),
+        pytest.param([on_cpus("a cpus 3", 20, 0.1)], None, id="too short"),
+    ],
+)
+def test_only_other_programs_on_the_same_cores_cause_a_warning(reports, share):
+    result = aggregate(PACED, 2, reports)
+    assert result["cpu_other_programs"] == share
+    assert ("Other programs" in str(result["warnings"])) == (share in (0.25, 0.5))
+
+
+def test_victims_and_the_command_itself_are_not_other_programs():
+    result = aggregate(PACED, 2, [on_cpus("a cpus 3", 15)], other_cpu_s=5, overhead_cpu_s=10)
+    assert result["cpu_other_programs"] == 0
+
+
+def test_plot_warns_of_other_programs(tmp_path):
+    draw(aggregate(PACED, 2, [on_cpus("a cpus 3", 20)]), tmp_path / "plot.svg")
+    assert "Other programs used about 75%" in (tmp_path / "plot.svg").read_text()
