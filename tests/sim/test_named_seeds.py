@@ -51,6 +51,16 @@ def test_seed_is_back_within_15_s(stop, name, location, down_s):
     assert cluster.run(BACK_S, cluster.views_agree)
 
 
+@pytest.mark.parametrize("down_s", [60.0, 80.0, 100.0, 120.0])
+def test_node_that_started_during_the_outage_finds_the_seed(down_s):
+    cluster = Cluster(seed=1)
+    cluster.dns["seed"] = ("a",)
+    cluster.start("newcomer", "seed")
+    cluster.run(down_s)
+    cluster.start("a", "seed")
+    assert cluster.run(BACK_S, cluster.views_agree)
+
+
 def test_seed_that_moved_with_saved_peers_is_found_after_it_loses_them():
     cluster = start()
     for location, remembered in [("new", [cluster.hosts["n0"].core.record]), ("newer", [])]:

@@ -115,7 +115,7 @@ def test_dns_seed_resolving_to_known_members_causes_no_new_dials():
     cluster.run(2 * MAX_JOINED_BACKOFF_S)
     # A node may still dial its own address, which belongs to no peer.
     assert [location for location in dialed if location not in cluster.hosts] == []
-    # The name is resolved at least every 30 s, and every 15 s on average in a small cluster.
+    # The name is resolved again every few minutes.
     assert len(dialed) <= 3 * 45
 
 
