@@ -50,7 +50,7 @@ def parse_policy(text: str, name: str, trust_domain: str | None) -> dict[str, An
     if not document:
         raise ConfigError(f"{name} has no rules, so no node could join; is it the right file?")
     if {"node", "plumtree"} & document.keys():
-        raise ConfigError(f"{name} is a configuration file; pass it with --config")
+        raise ConfigError(f"{name} is a configuration file, not a policy")
     _check_keys(document, ("allow", "deny", "deny_certificates", *_PRIVATE_LISTS), name)
     denied = document.get("deny_certificates", {})
     label = f"{name}: deny_certificates"

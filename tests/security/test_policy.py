@@ -277,7 +277,7 @@ def test_denied_issuer_denies_its_leaves():
         ('[[deny_certificates.serials]]\nissuer = "CN=x"\nserial = ["1"]', "did you mean serials"),
         ("deny = 3", "list of rules"),
         ('[[allow]]\nidentities = ["spiffe://prod/a/b"]\nmay = ["join"]', "as in '/a/b'"),
-        ('[node]\nlisten = ":1"', "is a configuration file; pass it with --config"),
+        ('[node]\nlisten = ":1"', "is a configuration file, not a policy"),
         (
             f'[[deny]]\nidentities = ["/a"]\nmay = ["publish"]\ntopics = ["{"x" * 256}*"]',
             "can match no topic",
