@@ -29,8 +29,8 @@ GROUPS = {
     "Stores": "SqliteStore MemoryStore MessageStore",
     "Errors": "PlumtreeError ConfigError CredentialsError LocalProtocolError MessageTooLarge "
     "NodeClosed NotAllowed RemoteProtocolError WireError IdentityError IdentityConflict LinkError "
-    "NoHandler HandlerBusy JoinError RemoteError TimedOut ReplyLost NotCovered StoreError "
-    "OutboxFull InvalidPayload GiveUp MapNotReady MapFull",
+    "NoHandler HandlerBusy JoinError RemoteError TimedOut QueueTimeout ReplyLost NotCovered "
+    "StoreError OutboxFull InvalidPayload GiveUp MapNotReady MapFull",
 }
 # Names that are imported from submodules, each with the page that runs their examples, if any.
 SUBMODULES = {

@@ -18,19 +18,21 @@
       LinkError                    unreachable node or unusable address; safe to retry
         NoHandler                  no target member has this handler
         HandlerBusy                the member is overloaded
+          QueueTimeout (TimedOut)  the request ran out of time in the handler's queue
       JoinError                    no seed accepted the node; it retries in the background
       RemoteError (TimeoutError)   the remote handler failed
       TimedOut (TimeoutError)      a call timed out
         ReplyLost                  no reply can arrive; the handler may have run
         NotCovered                 too few members confirmed a message in time
       StoreError                   the message store is unusable
+        OutboxFull                 a declared group has too much pending work
 
 For requests, the error tells you whether a retry is safe. After a LinkError the handler never ran,
 after a RemoteError it did run, and after a TimedOut it may have run::
 
     try:
         print(await node.request_any(b"tea", handler="brew", timeout=2))
-    except LinkError as error:  # or NoHandler, HandlerBusy
+    except LinkError as error:  # or NoHandler, HandlerBusy, QueueTimeout
         print("safe to retry:", error)
     except RemoteError as error:
         print(f"{error.origin} failed with {error.kind}: {error.text}")
@@ -62,7 +64,9 @@ __all__ = [
     "NodeClosed",
     "NotAllowed",
     "NotCovered",
+    "OutboxFull",
     "PlumtreeError",
+    "QueueTimeout",
     "RemoteError",
     "RemoteProtocolError",
     "ReplyLost",
@@ -344,6 +348,10 @@ class RemoteError(PlumtreeError, TimeoutError):
 
 class TimedOut(PlumtreeError, TimeoutError):
     """A call did not complete in time."""
+
+
+class QueueTimeout(HandlerBusy, TimedOut):
+    """The request ran out of time in the handler's queue. It never ran, so it is safe to retry."""
 
 
 class ReplyLost(TimedOut):

@@ -4,7 +4,8 @@ import pickle
 
 import pytest
 
-from plumtree_quic import NotCovered, PlumtreeError, RemoteError, TimedOut, errors
+import plumtree_quic
+from plumtree_quic import NotCovered, PlumtreeError, QueueTimeout, RemoteError, TimedOut, errors
 
 
 def test_all_errors_derive_from_plumtree_error():
@@ -12,10 +13,15 @@ def test_all_errors_derive_from_plumtree_error():
         assert issubclass(getattr(errors, name), PlumtreeError)
 
 
+def test_module_exports_every_error_that_the_package_exports():
+    assert set(plumtree_quic.__all__) & vars(errors).keys() <= set(errors.__all__)
+
+
 @pytest.mark.parametrize(
     "error",
     [
         TimedOut("no reply"),
+        QueueTimeout("no slot"),
         NotCovered("1 of 2", ("spiffe://test/node/b",)),
         RemoteError("spiffe://test/node/b", "ValueError", "no such item"),
         RemoteError("spiffe://test/node/b", "ValueError", "no such item", "price"),

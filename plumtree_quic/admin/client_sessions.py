@@ -48,7 +48,6 @@ from plumtree_quic.client.protocol.frames import (
     FrameWriter,
     error_fields,
     pack,
-    pack_error,
 )
 from plumtree_quic.config.arguments import check_payloads, check_string
 from plumtree_quic.config.patterns import Topic
@@ -569,9 +568,9 @@ class _ClientSession:
         try:
             async with contextlib.aclosing(replies):  # type: ignore[type-var]
                 async for reply in replies:
-                    error = None if reply.error is None else pack_error(reply.error)
-                    header = {"origin": reply.origin, "error": error}
-                    reply_payload = b"" if error else reply.payload
+                    outcome = error_fields(reply.error) if reply.error else {"error": None}
+                    header = {"origin": reply.origin, **outcome}
+                    reply_payload = b"" if reply.error else reply.payload
                     send = self._send_reply({"number": number, "reply": header}, reply_payload)
                     send_tasks.append(asyncio.create_task(send))
             self._release_reservation(number)

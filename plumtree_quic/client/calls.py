@@ -20,7 +20,7 @@ from plumtree_quic.client.protocol.frames import (
     MAX_BATCH_BYTES,
     MAX_UPDATE_BYTES,
     ClientFrame,
-    unpack_error,
+    parse_error_fields,
 )
 from plumtree_quic.client.protocol.session import ClientCall, Session
 from plumtree_quic.client.transport.connection import Connection
@@ -312,7 +312,7 @@ class ReplyStream:
             return None
         fields, payload = self._call.items.popleft()
         header = fields["reply"]
-        error = None if header["error"] is None else unpack_error(header["error"])
+        error = None if header["error"] is None else parse_error_fields(header)
         if error is not None and self.span is not None:
             self.span.on_attempt_failed(header["origin"], error)
             self.span.fail(error)

@@ -75,7 +75,7 @@ class RejectReason(IntEnum):
     NOT_ALLOWED = 5
     """The node's policy denies the call. Requires `Feature.AUTHORIZATION`."""
     SHED = 6
-    """The queued call is unlikely to finish by its deadline. Requires `Feature.REROUTING`."""
+    """The queued call has too little time left. Requires `Feature.REROUTING`."""
     RECALLED = 7
     """The caller has sent a RECALL for the queued call."""
 

@@ -1,17 +1,19 @@
-"""Requests are queued and shed between this version and releases that cannot move them."""
+"""Requests are queued and shed between this version and earlier releases."""
 
 import asyncio
 import contextlib
+import subprocess
 import sys
 
 import pytest
 
 from plumtree_quic.node.rpc import shedding
-from tests.compat.conftest import since
+from tests.compat.conftest import HERE, between, since
+from tests.rigs.clients import serving_a_stuck_handler
 from tests.rigs.site import Site
 from tests.rigs.waiting import until
 
-pytestmark = [pytest.mark.slow, since("0.2.0")]
+pytestmark = pytest.mark.slow
 
 # It serves "work", and prints how a request ends that waits behind a stuck call.
 OLD_NODE = """
@@ -25,16 +27,47 @@ async def main():
         await node.join([sys.argv[1]])
         await asyncio.to_thread(sys.stdin.readline)
         try:
-            await node.request(sys.argv[2], b"", 10, handler="work")
+            await node.request(sys.argv[2], b"", float(sys.argv[3]), handler="work")
         except Exception as error:
             print(type(error).__name__, flush=True)
         await asyncio.to_thread(sys.stdin.readline)
 
 asyncio.run(main())
 """
+OLD_CLIENT = """
+from plumtree_quic import Client
+
+with Client(".") as client:
+    (member,) = client.members()
+    (reply,) = client.request_all(b"", handler="work", among=[member.node_id])
+    try:
+        client.request(member.node_id, b"", handler="work")
+    except TimeoutError as error:
+        print(type(error).__name__, type(reply.error).__name__)
+"""
 
 
-async def test_release_gets_only_the_frames_that_it_knows(released, tmp_path, monkeypatch):
+@between("0.4.0", "0.4.0")
+@pytest.mark.parametrize("program", ["stalled_database", "timeout_in_a_queue"])
+def test_program_that_worked_on_the_release_still_works(program, released, current, tmp_path):
+    command = [sys.executable, HERE / "overload_programs.py", program]
+    for environ in (released, current):
+        subprocess.run(command, env=environ, cwd=tmp_path, check=True)
+
+
+@since("0.4.0")
+async def test_released_client_sees_a_shed_request_as_a_timeout(released, pki, tmp_path):
+    command = [sys.executable, "-c", OLD_CLIENT]
+    async with serving_a_stuck_handler(pki, tmp_path):
+        said = await asyncio.to_thread(subprocess.check_output, command, env=released, cwd=tmp_path)
+    assert said == b"TimedOut TimedOut\n"
+
+
+@since("0.2.0")
+async def test_released_node_gets_the_error_of_its_version(
+    release, released, tmp_path, monkeypatch
+):
+    timeout, error = ("10", b"HandlerBusy\n") if release == "0.5.0" else ("2", b"TimedOut\n")
     monkeypatch.setattr(shedding, "MARGIN_SHARE", 0.9)  # shed long before the deadline
     site = Site(tmp_path, "new", "old")
     finish = asyncio.Event()
@@ -45,7 +78,7 @@ async def test_release_gets_only_the_frames_that_it_knows(released, tmp_path, mo
             await finish.wait()
             return b"new"
 
-        command = [sys.executable, "-c", OLD_NODE, new.address, str(new.id)]
+        command = [sys.executable, "-c", OLD_NODE, new.address, str(new.id), timeout]
         pipe = asyncio.subprocess.PIPE
         old = await asyncio.create_subprocess_exec(
             *command, cwd=tmp_path, env=released, stdin=pipe, stdout=pipe
@@ -57,9 +90,9 @@ async def test_release_gets_only_the_frames_that_it_knows(released, tmp_path, mo
             # Until both members have been measured, the balancer picks either.
             options = {"handler": "work", "own": True, "timeout": 3_600}
             calls = asyncio.gather(*(new.request_any(b"", **options) for _ in range(20)))
-            await until(lambda: new.stats()["handlers_waiting"])
+            await until(lambda: new.stats()["handlers_waiting"] or new.stats()["requests_moved"])
             old.stdin.write(b"\n")
-            assert await old.stdout.readline() == b"HandlerBusy\n"
+            assert await old.stdout.readline() == error
             finish.set()
             assert {await stuck, *await calls} == {b"new", b"old"}
             assert new.stats()["links_down"] == 0

@@ -5,10 +5,11 @@ import contextlib
 import socket
 import sys
 from concurrent.futures import Future, ThreadPoolExecutor
+from unittest import mock
 
 from plumtree_quic.admin.control_server import ControlServer
 from tests.rigs import nodes
-from tests.rigs.waiting import WAIT_S
+from tests.rigs.waiting import WAIT_S, until
 from tests.rigs.workers import Losses, Worker
 
 
@@ -22,6 +23,20 @@ async def serving(pki, state_dir, name="a", **options):
             yield node
         finally:
             await control.close()
+
+
+@contextlib.asynccontextmanager
+async def serving_a_stuck_handler(pki, state_dir):
+    """Like `serving`, with a handler "work" that has no free slot, and sheds what it queues."""
+    async with serving(pki, state_dir) as node:
+        node.handler("work", lambda _: asyncio.Event().wait(), concurrency=1)
+        stuck = asyncio.create_task(node.request(node.id, b"", 3_600, handler="work"))
+        await until(lambda: node.stats()["handlers_running"])
+        try:
+            with mock.patch("plumtree_quic.node.rpc.scheduler.longest_wait_s", return_value=0):
+                yield node
+        finally:
+            stuck.cancel()
 
 
 @contextlib.contextmanager

@@ -243,9 +243,11 @@ def pack_error(error: Exception) -> list[Any]:
 
 def error_fields(error: Exception) -> dict[str, Any]:
     """Return the header fields that report a failed call."""
+    # Older clients would raise a plain PlumtreeError for the name of a class that they lack.
     if isinstance(error, errors.OutboxFull):
-        # Clients up to 0.4.0 lack this class, and would raise a plain PlumtreeError for its name.
         return {"error": ["StoreError", str(error)], "subclass": "OutboxFull"}
+    if isinstance(error, errors.QueueTimeout):
+        return {"error": ["TimedOut", str(error)], "subclass": "QueueTimeout"}
     return {"error": pack_error(error)}
 
 

@@ -309,10 +309,9 @@ class Handlers:
 
     def _receive_pieces(self, job: Job, size: int) -> None:
         caller = job.request.origin
-        self.scheduler.shed_stale_uploads(job.handler, caller)
         job.transfer = transfer = self._transport.receive_large(caller, False, job.seq, size)
         assert transfer is not None  # `on_call` has already ruled out a duplicate.
-        job.move_to(job.handler.arriving)
+        self.scheduler.queue_upload(job)
         transfer.payload.add_done_callback(lambda payload: self._on_payload(job, payload))
 
     def _on_payload(self, job: Job, future: asyncio.Future[bytes | None]) -> None:

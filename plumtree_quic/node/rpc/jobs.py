@@ -156,12 +156,12 @@ class Job:
     Attributes:
         deadline: when the caller stops waiting, in event loop time.
         waited_s: how long it was queued before it started.
-        rtt_s: the round-trip time to the caller, once the request has been reported as queued.
+        rtt_s: the round-trip time to the caller, once the request has had to wait.
         future: the running handler, and later the task that sends its response. None if queued.
         call: identifies this call of the handler function, once it has started.
         transfer: receives a large request, and reserves its memory until the handler starts.
         queue: the handler's `waiting` or `arriving`, while the request is in one of them.
-        queue_timer: tells the caller that the request is in `waiting`, and later sheds it.
+        queue_timer: tells the caller that the request is in `waiting`, or sheds it.
         overdue_timer: reports a handler that keeps running after the request was abandoned.
         span: lasts until the request is answered, rejected or abandoned. None if it is not traced.
         has_failed: whether the handler's `stats` count it as failed.

@@ -22,9 +22,9 @@ _T = TypeVar("_T")
 # The first match counts, so subclasses come first.
 REASONS: dict[type[BaseException], str] = {
     RemoteError: "error",
+    HandlerBusy: "busy",  # includes QueueTimeout
     TimedOut: "timeout",
     NoHandler: "no_handler",
-    HandlerBusy: "busy",
     LinkError: "unreachable",
     NotAllowed: "not_allowed",
     PlumtreeError: "other",

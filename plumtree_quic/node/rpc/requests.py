@@ -26,6 +26,7 @@ from plumtree_quic.errors import (
     NoHandler,
     NotAllowed,
     PlumtreeError,
+    QueueTimeout,
     RemoteError,
     ReplyLost,
     TimedOut,
@@ -315,10 +316,7 @@ def _rejection_error(reason: RejectReason, label: str, size: int) -> PlumtreeErr
     if reason is RejectReason.BUSY:
         return HandlerBusy(f"{label} is busy (queue full): retry later or call another member")
     if reason is RejectReason.SHED:
-        return HandlerBusy(
-            f"{label} is overloaded, and shed the request because it was unlikely to finish in "
-            "time: retry later"
-        )
+        return QueueTimeout(f"{label} is busy, and the request timed out in its queue: retry later")
     if reason is RejectReason.RECALLED:
         return HandlerBusy(f"{label} is busy, and returned the request for another member")
     if reason is RejectReason.TOO_LARGE:

@@ -60,6 +60,9 @@ class Scheduler:
         job.move_to(handler.waiting)
         # A move repeats the upload of a large request, so it must first have waited for as long.
         upload_s = now - job.arrived_at
+        if job.deadline - self._transport.loop.time() < 2 * upload_s:
+            self._schedule_shed(job)  # there is no time for that
+            return
         delay_s = max(REPORT_DELAY_S, upload_s)
         job.queue_timer = self._transport.loop.call_later(
             delay_s, self._report_queued, job, upload_s
@@ -72,57 +75,55 @@ class Scheduler:
         """Let the caller move the request, and reject it in time if no slot becomes free."""
         caller = job.request.origin
         loop = self._transport.loop
-        job.rtt_s = self._transport.rtt_s(caller)
-        sheds_at = job.deadline - job.timeout_s + longest_wait_s(job.timeout_s, job.rtt_s)
-        job.queue_timer = loop.call_at(sheds_at, self._shed, job)
-        has_time_to_move = loop.time() + upload_s < sheds_at
+        has_time_to_move = loop.time() + upload_s < self._schedule_shed(job)
         if has_time_to_move and self._transport.has_feature(caller, Feature.REROUTING):
             self._transport.try_send(caller, Direct(DirectKind.QUEUED, job.seq, b""))
 
-    def shed_stale_uploads(self, handler: Handler, caller: NodeId) -> None:
-        """Make way for a caller's new large request. Uploads begin in order, as memory permits."""
-        now = self._transport.loop.time()
-        for job in list(handler.arriving.of(caller)):
-            assert job.transfer is not None
-            if not job.transfer.is_reserved and job.age_s(now) > UPLOAD_SHARE * job.timeout_s:
-                self._shed(job)
+    def queue_upload(self, job: Job) -> None:
+        """Queue a large request until it has arrived. Uploads begin in order, as memory permits."""
+        assert job.transfer is not None
+        job.move_to(job.handler.arriving)
+        if not job.transfer.is_reserved:
+            job.transfer.yields_at = self._transport.loop.time() + UPLOAD_SHARE * job.timeout_s
+            self._schedule_shed(job)
+
+    def _schedule_shed(self, job: Job) -> float:
+        """Shed a request if it is still queued when its time is up, and return that time."""
+        caller = job.request.origin
+        job.rtt_s = self._transport.rtt_s(caller)
+        sheds_at = job.deadline - job.timeout_s + longest_wait_s(job.timeout_s, job.rtt_s)
+        # An older caller does not know SHED, and expects the request to time out.
+        if self._transport.has_feature(caller, Feature.REROUTING):
+            job.queue_timer = self._transport.loop.call_at(sheds_at, self._shed, job)
+        return sheds_at
 
     def _shed(self, job: Job) -> None:
         caller = job.request.origin
         logger.info(
-            "handler %s shed a queued request that was unlikely to finish in time",
+            "handler %s shed a request that ran out of time in its queue",
             job.handler.label,
             extra={"event": "handler.late", "peer": caller},
         )
-        knows_shed = self._transport.has_feature(caller, Feature.REROUTING)
-        self._reject(job, RejectReason.SHED if knows_shed else RejectReason.BUSY)
+        self._reject(job, RejectReason.SHED)
 
     def start_waiting(self, handler: Handler) -> None:
         """Fill the free slots from the queue, and offer the rest to the callers that watch."""
-        while handler.waiting.size and not handler.is_full and self._take_next(handler):
-            pass
+        while handler.waiting.size and not handler.is_full and (job := self._choose(handler)):
+            handler.waiting.end_turn(job.request.origin)
+            self._start_delayed(job)
         if handler.watchers and not handler.is_full:
             self._report_free_slots(handler)
 
-    def _take_next(self, handler: Handler) -> bool:
-        """Start or shed one queued request. Return False if none may start."""
+    def _choose(self, handler: Handler) -> Job | None:
+        """Return the queued request that gets the next slot, or None if none may start."""
         now = self._transport.loop.time()
         estimate = handler.history.estimate(now)
-        chosen = None
+        at_risk = []
         for job in handler.waiting.in_turn(handler.has_slot_for):
-            waited_s = job.age_s(now)
-            if estimate.is_late(waited_s, job.timeout_s, job.rtt_s):
-                self._shed(job)
-                return True
-            if not estimate.is_at_risk(waited_s, job.timeout_s, job.rtt_s):
-                chosen = job
-                break
-            chosen = chosen or job
-        if chosen is None:
-            return False
-        handler.waiting.end_turn(chosen.request.origin)
-        self._start_delayed(chosen)
-        return True
+            if not estimate.is_at_risk(job.age_s(now), job.timeout_s, job.rtt_s):
+                return job
+            at_risk.append(job)
+        return max(at_risk, key=lambda job: job.deadline, default=None)
 
     def _start_delayed(self, job: Job) -> None:
         job.move_to(None)
@@ -132,12 +133,7 @@ class Scheduler:
     def on_recall(self, peer: NodeId, message: Direct) -> None:
         """Reject a request that its caller wants to move, unless it has started."""
         job = self._jobs.get((peer, message.seq))
-        if job is None or job.queue is None:
-            return
-        now = self._transport.loop.time()
-        if job.handler.history.estimate(now).is_late(job.age_s(now), job.timeout_s, job.rtt_s):
-            self._shed(job)  # the other member would start it, and waste its slot
-        else:
+        if job is not None and job.queue is not None:
             self._reject(job, RejectReason.RECALLED)
 
     def on_watch(self, peer: NodeId, message: Direct) -> None:

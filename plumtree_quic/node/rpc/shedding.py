@@ -1,14 +1,13 @@
-"""Load shedding: decides which of a busy handler's queued requests are still worth starting.
+"""Load shedding: decides which of a busy handler's queued requests start, and which expire.
 
 Under overload, a plain FIFO queue grows until every request starts just before its deadline, so
-the handler is always busy and answers nobody. When a slot becomes free, each queued request is
-therefore in one of three states, depending on how long the handler's recent calls took:
+the handler is always busy and answers nobody. A free slot therefore goes to the first request that
+has ample time, judging by the handler's recent calls. If all are at risk, it goes to the one with
+the most time left.
 
-1. It has ample time, and is started in order.
-2. It is at risk, and is started only if no request with ample time is waiting.
-3. It is more likely to miss its deadline than to meet it, and is rejected.
-
-A request that finds a free slot is never shed, so an estimate that is too high corrects itself.
+The estimate only orders the queue, because it cannot tell a slow handler from one that has just
+recovered from a stall. A request is shed only when its time is up: just before its deadline, so
+that the caller learns that it never ran.
 """
 
 from collections import deque
@@ -25,7 +24,7 @@ SAMPLES = 32
 HEADROOM = 2
 # The share of its timeout that a request reserves for delays outside the handler, besides the RTT.
 MARGIN_SHARE = 0.01
-# No request is shed within this share of its timeout, in which it can move to another member.
+# No request is at risk or shed within this share of its timeout.
 GRACE_SHARE = 0.1
 # A large request yields to newer ones if its upload has not begun within this share of its timeout.
 UPLOAD_SHARE = 0.5
@@ -50,10 +49,6 @@ class Estimate:
         # Slow outliers must not put every request at risk, or none would have priority.
         call_s = min(HEADROOM * self.p90_s, (timeout_s + self.typical_s) / 2)
         return waited_s > longest_wait_s(timeout_s, rtt_s, call_s)
-
-    def is_late(self, waited_s: float, timeout_s: float, rtt_s: float) -> bool:
-        """Return whether a request should be shed."""
-        return waited_s > longest_wait_s(timeout_s, rtt_s, self.typical_s)
 
 
 @attrs.define(eq=False, repr=False)

@@ -131,7 +131,7 @@ def test_handler_is_cancelled_at_the_callers_deadline(handlers, transport):
         assert not gate.cancelled
         await asyncio.sleep(0.2)
         assert gate.started == gate.cancelled == [b"a"]
-        assert transport.sent() == [refusal(2, RejectReason.BUSY)]  # to a caller that is too old
+        assert transport.sent() == []  # a caller that does not know SHED times out
         assert handlers.stats()["handlers_running"] == handlers.stats()["handlers_waiting"] == 0
 
     run(main())

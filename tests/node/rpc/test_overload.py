@@ -6,8 +6,8 @@ from collections import Counter
 import pytest
 
 from benchmarks.overload import Workload, exponential, measure
-from plumtree_quic import HandlerBusy, NodeClosed, PlumtreeConfig, TimedOut
-from plumtree_quic.node.rpc import handlers
+from plumtree_quic import HandlerBusy, NodeClosed, PlumtreeConfig, QueueTimeout, TimedOut
+from plumtree_quic.node.rpc import handlers, shedding
 from plumtree_quic.testing import cluster, run_in_virtual_time
 
 
@@ -22,7 +22,6 @@ WORKLOADS = {
     "cache misses": Workload(1.0, mostly_quick, is_cancelable=False),
     "most of the timeout": Workload(6.0, lambda rng: rng.uniform(0.7, 1.3), is_cancelable=False),
     "callers cancel": Workload(0.5, cancel_after_s=3),
-    "nearly all of the timeout": Workload(9.0),
     "one slot": Workload(1.0, servers=1, concurrency=1),
 }
 
@@ -30,6 +29,43 @@ WORKLOADS = {
 @pytest.mark.parametrize("name", WORKLOADS)
 def test_handler_answers_at_70_percent_of_its_capacity_under_twice_that_load(name):
     assert run_in_virtual_time(measure(WORKLOADS[name], 2.0, calls=200), seed=1) >= 0.7
+
+
+def test_handler_keeps_answering_calls_that_take_nearly_all_of_the_timeout():
+    # A free slot rarely finds a request that has waited for under a second.
+    assert run_in_virtual_time(measure(Workload(9.0), 2.0, calls=200), seed=1) >= 0.35
+
+
+async def ask_during_a_stall(stall_s, servers, size):
+    """Send 40 requests in 8 s to handlers that take 10 ms after a stall. Return the outcomes."""
+    loop = asyncio.get_running_loop()
+
+    async def work(request):
+        return await asyncio.sleep(max(0.01, recovers_at - loop.time()), b"")
+
+    async with cluster(1 + servers, config=PlumtreeConfig.lan(max_message_size=100_000)) as net:
+        for server in net[1:]:
+            server.handler("work", work, concurrency=2)
+        await net.converged()
+        recovers_at = loop.time() + stall_s
+        calls = []
+        for _ in range(40):
+            calls.append(asyncio.create_task(net[0].request_any(bytes(size), handler="work")))
+            await asyncio.sleep(0.2)
+        return await asyncio.gather(*calls, return_exceptions=True)
+
+
+@pytest.mark.parametrize("size", [0, 100_000])
+@pytest.mark.parametrize("servers", [1, 2])
+def test_stall_within_the_timeout_fails_no_request(servers, size):
+    assert set(run_in_virtual_time(ask_during_a_stall(7, servers, size), seed=1)) == {b""}
+
+
+@pytest.mark.parametrize("size", [0, 100_000])
+def test_longer_stall_fails_only_the_requests_that_run_out_of_time(size):
+    outcomes = run_in_virtual_time(ask_during_a_stall(13, 1, size), seed=1)
+    assert {type(each) for each in outcomes[:15]} == {TimedOut, QueueTimeout}
+    assert set(outcomes[20:]) == {b""}
 
 
 def test_handler_keeps_answering_while_its_queue_is_full(monkeypatch):
@@ -51,6 +87,19 @@ def test_handler_keeps_answering_large_requests_that_wait_for_memory():
                     await asyncio.sleep(0.25)
                 outcomes = await asyncio.gather(*calls, return_exceptions=True)
             assert outcomes[60:140].count(b"") >= 0.7 * 40
+
+    run_in_virtual_time(main(), seed=1)
+
+
+def test_large_requests_that_never_start_are_all_safe_to_retry():
+    async def main():
+        async with cluster(2, config=PlumtreeConfig.lan(max_message_size=100_000)) as net:
+            caller, server = net
+            server.handler("work", lambda _: asyncio.sleep(3, b""), concurrency=1)
+            await net.converged()
+            calls = (caller.request_any(bytes(100_000), handler="work") for _ in range(20))
+            outcomes = await asyncio.gather(*calls, return_exceptions=True)
+            assert Counter(map(type, outcomes)) == {bytes: 3, TimedOut: 1, QueueTimeout: 16}
 
     run_in_virtual_time(main(), seed=1)
 
@@ -110,15 +159,15 @@ def test_backlog_that_can_still_finish_is_not_overtaken_by_new_requests():
 def test_excess_of_a_burst_is_rejected_without_running():
     async def test(ask, started):
         outcomes = await asyncio.gather(*(ask(3) for _ in range(10)))
-        assert Counter(outcomes) == {"answered": 3, "HandlerBusy": 7}
-        assert len(started) == 3  # and `request_any` did not send them again
+        assert Counter(outcomes) == {"answered": 3, "TimedOut": 1, "QueueTimeout": 6}
+        assert len(started) == 4  # and `request_any` did not send them again
 
     with_handler(test)
 
 
 def test_request_behind_a_stuck_call_is_rejected_before_its_deadline():
     async def test(ask, started):
-        assert await asyncio.gather(ask(50, timeout=60), ask(0)) == ["answered", "HandlerBusy"]
+        assert await asyncio.gather(ask(50, timeout=60), ask(0)) == ["answered", "QueueTimeout"]
 
     with_handler(test)
 
@@ -160,13 +209,15 @@ def test_nothing_is_shed_once_the_overload_has_ended():
         overload = [ask(0.5, after_s=number / 4) for number in range(120)]
         later = [ask(0.5, after_s=30 + number) for number in range(1, 40)]
         outcomes = await asyncio.gather(*overload, *later)
-        assert "HandlerBusy" in outcomes[:120]
+        assert "QueueTimeout" in outcomes[:120]
         assert set(outcomes[120:]) == {"answered"}
 
     with_handler(test)
 
 
-def test_request_that_a_slow_member_sheds_fails_over_to_one_that_may_be_faster():
+def test_request_that_a_slow_member_sheds_fails_over_to_one_that_may_be_faster(monkeypatch):
+    monkeypatch.setattr(shedding, "MARGIN_SHARE", 0.5)  # members of 0.5.0 can shed this early
+
     async def main():
         async with cluster(4) as net:
             caller, other, slow, fast = net
@@ -180,7 +231,7 @@ def test_request_that_a_slow_member_sheds_fails_over_to_one_that_may_be_faster()
             await net.converged()
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(other.request(slow.id, b"6", 60, handler="work"))
-                tasks.create_task(other.request(fast.id, b"7", 60, handler="work"))
+                tasks.create_task(other.request(fast.id, b"6", 60, handler="work"))
                 await asyncio.sleep(0.1)
                 await asyncio.gather(
                     *(caller.request_any(b"0.1", handler="work") for _ in range(6))

@@ -1,0 +1,42 @@
+"""Programs for 0.4.0 whose requests wait for a slot. Pass the name of one to run it."""
+
+import asyncio
+import sys
+
+from plumtree_quic import TimedOut
+from plumtree_quic.testing import cluster, run_in_virtual_time
+
+
+async def stalled_database(caller, server):
+    loop = asyncio.get_running_loop()
+    recovers_at = loop.time() + 7
+
+    @server.handler("query")
+    async def query(request):
+        return await asyncio.sleep(max(0.01, recovers_at - loop.time()), b"found")
+
+    calls = []
+    for _ in range(400):
+        calls.append(asyncio.create_task(caller.request(server.id, b"", 10, handler="query")))
+        await asyncio.sleep(0.02)
+    assert set(await asyncio.gather(*calls)) == {b"found"}
+
+
+async def timeout_in_a_queue(caller, server):
+    @server.handler("report", concurrency=1)
+    async def report(request):
+        return await asyncio.sleep(4, b"done")
+
+    calls = [caller.request_any(b"", handler="report") for _ in range(5)]
+    outcomes = await asyncio.gather(*calls, return_exceptions=True)
+    for kind in (TimeoutError, TimedOut):
+        assert sum(isinstance(each, kind) for each in outcomes) == 3, outcomes
+
+
+async def main(program):
+    async with cluster(2) as net:
+        await program(*net)
+
+
+if __name__ == "__main__":
+    run_in_virtual_time(main(globals()[sys.argv[1]]), seed=1)
