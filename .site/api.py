@@ -253,7 +253,8 @@ def _class(obj: griffe.Class, name: str) -> list[str]:
     bases = [str(base) for base in obj.bases if str(base) in (*plumtree_quic.__all__, "str")]
     out = [f"### {name}"]
     if obj.name in ERRORS:
-        out.append(f"Subclass of {_links(f'`{bases[0]}`')}." if bases else "")
+        parents = " and ".join(f"`{base}`" for base in bases)
+        out.append(f"Subclass of {_links(parents)}." if bases else "")
     elif constructor is not None:
         out.append(_code(_signature(constructor, obj.name)))
     elif fields and obj.name not in SAME_METHODS:

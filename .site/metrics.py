@@ -188,6 +188,7 @@ application code. |
 | `subscriber.unfinished`, `handler.unfinished`, `handler.unanswered`, `main.unfinished`, \
 `node.unacknowledged`, `node.unsent`, `node.killed` | Shutdown interrupted work. Raise \
 `shutdown_timeout`, and send only one signal. |
+| `store.bypassed` | Extend your store subclass to [cover the outbox](security.md#data-at-rest). |
 | `store.failing`, `store.unreadable`, `store.recovered`, `store.corrupt`, `store.stuck`, \
 `store.unwritten`, `node.store_not_closed`, `node.epoch_not_kept`, `node.peers_not_kept` | \
 Check the [disk](monitoring.md#plumtreestorefailing). |

@@ -27,10 +27,10 @@ def warn_if_bypassed(store: object) -> None:
 
 
 def _overrides_only(store: object, method: str, counterpart: str) -> bool:
-    """Return whether `method` differs from that of the class that defines `counterpart`."""
+    """Return whether `method` replaces one that was defined together with `counterpart`."""
     # A wrapper may forward `counterpart` to another store.
     target = getattr(getattr(store, counterpart), "__self__", None)
     owner = next((cls for cls in type(target).__mro__ if counterpart in vars(cls)), None)
-    original = getattr(owner, method, None)
+    original = vars(owner).get(method) if owner else None
     actual = getattr(store, method, None)
     return None not in (original, actual) and getattr(actual, "__func__", actual) is not original

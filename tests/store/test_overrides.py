@@ -16,6 +16,10 @@ def overriding(base, *names):
     return type("Custom", (base,), {name: forward(name) for name in names})
 
 
+class Combined(overriding(SqliteStore, "put_outbox_value"), overriding(SqliteStore, "put_key")):
+    pass
+
+
 class Wrapper:
     def __init__(self, path):
         self._store = SqliteStore(path)
@@ -29,6 +33,7 @@ class Wrapper:
     [
         (SqliteStore, []),
         (Wrapper, []),
+        (Combined, []),
         (overriding(SqliteStore, "stats"), []),
         (overriding(SqliteStore, "put_key", "put_outbox_value"), []),
         (overriding(overriding(SqliteStore, "put_key"), "put_outbox_value"), []),
