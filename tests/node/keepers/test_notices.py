@@ -355,8 +355,8 @@ async def test_notice_follows_a_renewed_certificate_and_a_revoked_one_is_ignored
             site.ca.renew("billing")
             worker.node.reload_credentials()
             await until(lambda: held_by(seed) != [old])
-        (tmp_path / "billing.crt").write_bytes(old_certificate)
-        site.ca.revoke("billing")
+        (tmp_path / "billing-old.crt").write_bytes(old_certificate)
+        site.ca.revoke("billing-old")
         async with site.node("web") as web:
             trust = inside.driver(web).trust
             reasons = [trust.notice_rejection(each, 0.0) for each in (old, *held_by(seed))]
