@@ -8,14 +8,24 @@ Use attrs directly for public classes, for options other than those below, and f
 `eq=False, repr=False`, which have nothing to gain.
 """
 
-from functools import partial
+from functools import cache, partial
 from operator import attrgetter
 from reprlib import recursive_repr
 from typing import TYPE_CHECKING, Any
 
 import attrs
 
-__all__ = ["define", "frozen"]
+__all__ = ["as_dict", "define", "frozen"]
+
+
+def as_dict(instance: attrs.AttrsInstance) -> dict[str, Any]:
+    """A faster, shallow `attrs.asdict`, for the counters that every node reads once a second."""
+    return {name: getattr(instance, name) for name in _field_names(type(instance))}
+
+
+@cache
+def _field_names(cls: type) -> tuple[str, ...]:
+    return tuple(attrs.fields_dict(cls))
 
 
 @recursive_repr()

@@ -66,7 +66,7 @@ class Counters:
 
     def as_dict(self) -> dict[str, int]:
         """Return all counters."""
-        counters = attrs.asdict(self)
+        counters = structs.as_dict(self)
         by_reason = counters.pop("_links_down")
         counters["links_down"] = sum(by_reason.values())
         return counters | {f"links_down_{reason}": count for reason, count in by_reason.items()}

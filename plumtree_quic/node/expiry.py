@@ -99,16 +99,21 @@ class ExpiryWarnings:
 
     _max_crl_warning_s: float
     _reminders_passed: dict[Expiry, int] = attrs.field(factory=dict, init=False)
+    _credentials: Credentials | None = attrs.field(default=None, init=False)
+    _certificates: tuple[Expiry, ...] = attrs.field(default=(), init=False)
 
     def poll(
         self, credentials: Credentials, now: datetime.datetime
     ) -> Iterator[tuple[str, dict[str, object]]]:
         """Yield the kind and fields of each security event that is due."""
+        if credentials is not self._credentials:
+            self._certificates = tuple(_certificate_expiries(credentials))
+            self._credentials = credentials
         crls = crl_expiries(credentials, self._max_crl_warning_s, now)
         previous = self._reminders_passed
         self._reminders_passed = {
             expiry: sum(expiry.remaining_s(now) <= limit_s for limit_s in REMINDERS_S)
-            for expiry in (*_certificate_expiries(credentials), *crls)
+            for expiry in (*self._certificates, *crls)
             if expiry.is_overdue(now)
         }
         for expiry, passed in self._reminders_passed.items():

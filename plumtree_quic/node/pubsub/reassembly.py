@@ -12,6 +12,7 @@ from functools import partial
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.api.message import Message
 from plumtree_quic.driver.auth.trust import Trust
 from plumtree_quic.driver.streams import Streams
@@ -236,7 +237,7 @@ class Reassembler:
     def stats(self) -> dict[str, int]:
         """Return cumulative counters for all subscriptions."""
         return {
-            **attrs.asdict(self._counters),
+            **structs.as_dict(self._counters),
             "chunks_held": len(self.chunks),  # incomplete messages
             "chunks_held_bytes": self.chunks.bytes,
             "chunks_refused": self._rejected,  # large messages that `validate` rejected
