@@ -17,6 +17,9 @@ from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs.pki import Pki
 from tests.rigs.virtual_time import START_TIME
 
+# With the default threshold, garbage collection takes about 6% of the tests' CPU time.
+gc.set_threshold(20_000)
+
 # Shells start background jobs with SIGINT ignored, and the commands under test would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -1,5 +1,6 @@
 """Fixtures that run the released versions, whose wheels are in this directory."""
 
+import fcntl
 import functools
 import os
 import subprocess
@@ -40,16 +41,20 @@ def release(request):
 @pytest.fixture(scope="session")
 def released(release, tmp_path_factory):
     """The environment for a process that runs `release`."""
-    return _unpack(release, tmp_path_factory.getbasetemp())
+    directory = tmp_path_factory.getbasetemp()
+    is_worker = "PYTEST_XDIST_WORKER" in os.environ
+    return _unpack(release, directory.parent if is_worker else directory)
 
 
-# pytest drops a fixture's value whenever its parameter changes. Each new copy of a release would
-# have to be compiled again.
+# All tests and workers share one copy of a release, because each copy has to be compiled. A fixture
+# alone is not enough: pytest drops its value whenever its parameter changes.
 @functools.cache
 def _unpack(release, directory):
     unpacked = directory / f"released-{release}"
-    with zipfile.ZipFile(HERE / f"plumtree_quic-{release}-py3-none-any.whl") as wheel:
-        wheel.extractall(unpacked)
+    with (HERE / f"plumtree_quic-{release}-py3-none-any.whl").open("rb") as wheel:
+        fcntl.flock(wheel, fcntl.LOCK_EX)
+        if not unpacked.exists():
+            zipfile.ZipFile(wheel).extractall(unpacked)
     path = f"{unpacked}{os.pathsep}{RELEASED_LIBRARIES / AIOQUIC[release]}"
     environ = BASE_ENVIRON | {"PYTHONPATH": path}
     code = "import aioquic, plumtree_quic; print(aioquic.__version__, plumtree_quic.__file__)"

@@ -33,10 +33,10 @@ DEAD = MemberState.DEAD
 LARGE_BYTES = 100_000
 
 
-async def until(condition, timeout_s=60.0):
+async def until(condition, timeout_s=60.0, interval_s=0.002):
     async with asyncio.timeout(timeout_s):
         while not condition():
-            await asyncio.sleep(0.002)
+            await asyncio.sleep(interval_s)
 
 
 class Recorder(Delegate):
@@ -170,7 +170,7 @@ def link_count(a, b):
 
 
 async def open_idle_link(a, b):
-    await until(lambda: link_count(a, b) == 0)
+    await until(lambda: link_count(a, b) == 0, interval_s=0.1)
     inside.dialer(a).dial_member(b.id)
     await until(lambda: link_count(a, b) == 2)
     await asyncio.sleep(0.5)
