@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.rigs.marks import sweep
+
 HERE = Path(__file__).parent
 # The version of aioquic for each release. scripts/venv installs them in RELEASED_LIBRARIES.
 AIOQUIC = {"0.1.0": "1.7.2", "0.2.0": "1.7.2", "0.3.0": "1.9.3", "0.4.0": "1.9.3", "0.5.0": "1.9.3"}
@@ -29,6 +31,12 @@ def since(first):
 def between(first, last):
     """Return a mark that limits a test to the releases from `first` to `last`."""
     releases = RELEASES[RELEASES.index(first) : RELEASES.index(last) + 1]
+    return pytest.mark.parametrize("release", releases, indirect=True)
+
+
+def release_sweep(*boundaries):
+    """Return a mark that limits CI to `boundaries` and the latest release. See `sweep`."""
+    releases = sweep(RELEASES, ci=[*boundaries, RELEASES[-1]])
     return pytest.mark.parametrize("release", releases, indirect=True)
 
 

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from plumtree_quic.security.certs import DevCa
-from tests.compat.conftest import HERE
+from tests.compat.conftest import HERE, release_sweep
 from tests.compat.member import FORMS
 from tests.rigs.pki import Pki
 from tests.rigs.waiting import WAIT_S
@@ -118,6 +118,7 @@ async def test_old_and_new_nodes_interoperate_through_a_rolling_upgrade(
         await running.pop(name).stop()
 
 
+@release_sweep("0.2.0", "0.3.0")
 @pytest.mark.slow
 async def test_links_with_a_release_use_its_best_key_exchange_in_both_directions(
     release, released, current, tmp_path, cluster

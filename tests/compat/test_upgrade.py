@@ -2,12 +2,13 @@
 
 import pytest
 
-from tests.compat.conftest import RELEASES
+from tests.compat.conftest import RELEASES, release_sweep
 from tests.soak.log_checker import broken_rules
 from tests.soak.rolling import Plan
 from tests.soak.upgrade import run
 
 
+@release_sweep("0.1.0")
 @pytest.mark.slow
 async def test_upgrade_and_switch_to_instances_under_load_lose_nothing(release, released):
     # The second round enables `instance`. By then, no node runs the release any longer.

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from tests.fuzz.corpus import FOLDER, saved_inputs, seed_inputs
 from tests.fuzz.targets import TARGETS
 from tests.rigs.fuzz import mutate
-from tests.rigs.marks import rest_slow
+from tests.rigs.marks import sweep
 
 
 @pytest.mark.parametrize("target", TARGETS)
@@ -20,7 +20,7 @@ def test_corpus_raises_nothing(target):
         TARGETS[target](data)
 
 
-@pytest.mark.parametrize("seed", rest_slow(range(3)))
+@pytest.mark.parametrize("seed", sweep(range(3), ci=[0]))
 @pytest.mark.parametrize("target", TARGETS)
 def test_mutated_corpus_raises_nothing(target, seed):
     rng = Random(f"{target}{seed}")

@@ -12,7 +12,7 @@ import pytest
 from plumtree_quic.net.interface import LinkDown, LinkReplaced, LinkUp
 from plumtree_quic.net.link import CloseCode
 from tests.rigs import inside
-from tests.rigs.marks import rest_slow
+from tests.rigs.marks import sweep
 from tests.rigs.virtual_net import EPOCH, Net, direct
 
 STEPS = 25
@@ -117,7 +117,7 @@ def check_dials(node):
             assert endpoint.next_deadline() <= desired.dial_at
 
 
-@pytest.mark.parametrize("seed", rest_slow([2, 1, 0]))
+@pytest.mark.parametrize("seed", sweep([2, 1, 0], ci=[2]))
 def test_every_pair_has_one_link_and_nothing_leaks_after_a_storm(seed):
     storm = Storm(seed)
     for _ in range(STEPS):

@@ -8,6 +8,7 @@ import pytest
 from plumtree_quic import MemoryStore
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
+from tests.rigs.marks import sweep
 from tests.rigs.private import virtual
 
 
@@ -116,7 +117,7 @@ async def test_tree_that_keeps_losing_pushes_is_reported_until_it_recovers(monke
         assert audit.health().reasons == ()
 
 
-@pytest.mark.parametrize("size", [1, 2, 4])
+@pytest.mark.parametrize("size", sweep([1, 2, 4], ci=[1, 4]))
 @pytest.mark.parametrize("names", ["same", "new"])
 @virtual
 async def test_rolling_update_never_degrades_a_running_node(size, names):

@@ -1,4 +1,4 @@
-"""Splits a parametrization between the quick run and `scripts/test --all`."""
+"""Splits a parametrization between `scripts/test`, `scripts/test --all` and `scripts/soak`."""
 
 import shutil
 
@@ -8,10 +8,20 @@ import pytest
 def rest_slow(values, quick=1):
     """Return `values` for `parametrize`, with all but the first `quick` marked as slow."""
     values = list(values)
-    return values[:quick] + [
-        pytest.param(*(value if type(value) is tuple else (value,)), marks=pytest.mark.slow)
-        for value in values[quick:]
-    ]
+    return values[:quick] + [_marked(value, pytest.mark.slow) for value in values[quick:]]
+
+
+def sweep(values, *, ci):
+    """Return `values` for `parametrize`. Those not in `ci` run only in `scripts/soak sweeps`.
+
+    `ci` lists the boundary cases, and every case that has ever found a fault.
+    """
+    assert all(value in values for value in ci), f"{ci} is not a subset of {values}"
+    return [value if value in ci else _marked(value, pytest.mark.soak) for value in values]
+
+
+def _marked(value, mark):
+    return pytest.param(*(value if type(value) is tuple else (value,)), marks=mark)
 
 
 needs_prometheus = pytest.mark.skipif(

@@ -27,7 +27,7 @@ from plumtree_quic.proto.keepers.kept_group import KeptGroup
 from plumtree_quic.security.private import key_wrap, release
 from plumtree_quic.security.private.keyring import Keyring, TopicKey
 from plumtree_quic.store.memory import MemoryStore
-from tests.rigs.marks import rest_slow
+from tests.rigs.marks import sweep
 from tests.soak.system import maps
 from tests.soak.system import run as run_module
 from tests.soak.system.__main__ import DEFAULT_SEEDS, describe, main
@@ -51,7 +51,7 @@ def assert_passed(outcome):
     assert outcome.counts["handled"] > 0
 
 
-@pytest.mark.parametrize("seed", rest_slow(range(3)))
+@pytest.mark.parametrize("seed", sweep(range(3), ci=[0]))
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_scenario_keeps_every_invariant(name, seed):
     outcome = run_scenario(name, seed)
@@ -69,12 +69,14 @@ def test_scenario_keeps_every_invariant(name, seed):
         assert outcome.counts["repeated"] < outcome.counts["messages"] / 5
 
 
-@pytest.mark.parametrize("seed", rest_slow([8, 39, 3, 6, 7, 11, 13, 15, 19, 29, 40, 134], quick=2))
+@pytest.mark.parametrize(
+    "seed", sweep([8, 39, 3, 6, 7, 11, 13, 15, 19, 29, 40, 134], ci=[8, 39, 7, 19, 40, 134])
+)
 def test_seed_keeps_every_invariant(seed):
     assert_passed(run(make_plan(seed, without=["durable", "threads", "names"])))
 
 
-@pytest.mark.parametrize("seed", rest_slow([5, 4, 9]))
+@pytest.mark.parametrize("seed", sweep([5, 4, 9], ci=[5]))
 def test_graceful_seed_reports_no_loss(seed):
     outcome = run(make_plan(seed, without=["threads"], is_graceful=True))
     assert_passed(outcome)
@@ -123,7 +125,7 @@ def test_saturated_links_keep_every_invariant_among_many_features():
     assert outcome.counts["saturations"]
 
 
-@pytest.mark.parametrize("seed", rest_slow([2, 39, 12, 40, 74]))
+@pytest.mark.parametrize("seed", sweep([2, 39, 12, 40, 74], ci=[39, 40, 74]))
 def test_durable_seed_keeps_every_invariant(seed):
     outcome = run(make_plan(seed, ["durable"], without=["threads", "names"]))
     assert_passed(outcome)

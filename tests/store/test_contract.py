@@ -15,7 +15,7 @@ from plumtree_quic.store.memory import ENTRY_OVERHEAD_BYTES, MemoryStore
 from plumtree_quic.store.sqlite import SqliteStore
 from plumtree_quic.wire import parse_bundle
 from tests.rigs.broadcast import key, node
-from tests.rigs.marks import rest_slow
+from tests.rigs.marks import sweep
 from tests.rigs.store import Driven, page_entries, signed, streams
 
 O1 = (key("o"), 1)
@@ -449,7 +449,7 @@ class Pair:
         assert ours == theirs
 
 
-@pytest.mark.parametrize("examples", rest_slow([20, 100]))
+@pytest.mark.parametrize("examples", sweep([20, 100], ci=[20]))
 def test_sqlite_store_matches_memory_store_across_restarts(examples):
     calls = st.lists(CALLS, min_size=10, max_size=60)
     settings(max_examples=examples)(given(calls)(check_equivalence))()

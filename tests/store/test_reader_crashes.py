@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.rigs.marks import rest_slow
+from tests.rigs.marks import sweep
 from tests.rigs.reader_crash import MESSAGES, OWN
 
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.fixture(scope="module", params=rest_slow([7, 1]), ids="step {}".format)
+@pytest.fixture(scope="module", params=sweep([7, 1], ci=[7]), ids="step {}".format)
 def crashes(request, tmp_path_factory):
     """Map each crash point to its events, in order: (run, kind, *message)."""
     directory, step = tmp_path_factory.mktemp("crashes"), request.param

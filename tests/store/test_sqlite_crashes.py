@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from plumtree_quic.errors import StoreError
-from tests.rigs.marks import rest_slow
+from tests.rigs.marks import sweep
 from tests.rigs.store import SCRIPT, memory_states, opened, run_script, sqlite_store, state, streams
 
 ROOT = Path(__file__).parents[2]
@@ -38,7 +38,7 @@ def test_run_without_a_crash_matches_the_memory_store(tmp_path, states):
     assert recover(tmp_path) == states[-1]
 
 
-@pytest.mark.parametrize("step", rest_slow([17, 1]))
+@pytest.mark.parametrize("step", sweep([17, 1], ci=[17]))
 def test_reported_commits_survive_kill_9_at_any_call(tmp_path, states, step):
     done = subprocess.run(
         [sys.executable, "-m", "tests.rigs.store_crash", str(tmp_path), str(step)],

@@ -52,7 +52,7 @@ from plumtree_quic.messages.membership import (
     StateUpdates,
 )
 from plumtree_quic.messages.signed import Compression, MemberState, SignatureAlgorithm, chunk_span
-from tests.rigs.marks import rest_slow
+from tests.rigs.marks import sweep
 from tests.rigs.wire_examples import ALIVE, BARE_RECORD, EPOCH, KEY_A, KEY_B, RECORD, frames, read
 
 keys = st.binary(min_size=16, max_size=16)
@@ -330,7 +330,7 @@ MESSAGES = {
 
 
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
-@pytest.mark.parametrize("examples", rest_slow([15, 70]))
+@pytest.mark.parametrize("examples", sweep([15, 70], ci=[15]))
 def test_frame_round_trips(kind, examples):
     @settings(max_examples=examples)
     @given(MESSAGES[kind])

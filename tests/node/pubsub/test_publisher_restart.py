@@ -9,6 +9,7 @@ import pytest
 
 from plumtree_quic import Gap, MemoryStore, PlumtreeConfig
 from plumtree_quic.testing import cluster, fake_nodes, run_in_virtual_time
+from tests.rigs.marks import sweep
 
 CONFIG = PlumtreeConfig.lan(max_message_size=1 << 20, message_cache_ttl=60)
 PADDING = random.Random(1).randbytes(100_000)
@@ -133,7 +134,7 @@ async def restart_during_partition(deployment, api, reader, rng, durations=(0, 3
     await deployment.check(reader)
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", sweep(range(2), ci=[0]))
 @pytest.mark.parametrize("feature", FEATURES)
 @pytest.mark.parametrize("scenario", [restart_both, restart_during_partition])
 def test_earlier_epochs_come_first(scenario, feature, seed, tmp_path):

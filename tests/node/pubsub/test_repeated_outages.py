@@ -10,7 +10,7 @@ from plumtree_quic import MemoryStore, PlumtreeConfig, testing
 from plumtree_quic.proto.broadcast.sync.pull import Puller
 from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs import inside
-from tests.rigs.marks import rest_slow
+from tests.rigs.marks import sweep
 
 # Time for a process that is about to crash to run its subscriber on what has already arrived.
 HANDLING_S = 0.002
@@ -280,6 +280,6 @@ async def random_outages(seed):
         return sorted(lost, key=int)
 
 
-@pytest.mark.parametrize("seed", rest_slow(range(10), quick=2))
+@pytest.mark.parametrize("seed", sweep(range(10), ci=[0, 1]))
 def test_random_outages_lose_nothing(seed):
     assert run_in_virtual_time(random_outages(seed), seed=seed) == []

@@ -25,6 +25,7 @@ from plumtree_quic.proto.effects import Disconnect, Send, Shed
 from plumtree_quic.sim.network import LinkEnd
 from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs import engines, inside, virtual_time
+from tests.rigs.marks import sweep
 from tests.rigs.memory_network import Network
 from tests.rigs.nodes import node
 
@@ -189,7 +190,7 @@ def allow_only_neighbors(server):
 KINDS = ("request", "any", "all", "delegate", "large", "builtin", "message")
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", sweep(KINDS, ci=["request", "large", "message"]))
 def test_request_after_a_lost_close_succeeds(scene, kind):
     async def test(a, b):
         scene.lose_closes()
@@ -203,7 +204,7 @@ def test_request_after_a_lost_close_succeeds(scene, kind):
     scene.run(test)
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", sweep(KINDS, ci=["request", "large", "message"]))
 def test_request_that_crosses_the_close_succeeds(scene, kind):
     async def test(a, b):
         await open_idle_link(a, b)

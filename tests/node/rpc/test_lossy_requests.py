@@ -11,7 +11,7 @@ import pytest
 from plumtree_quic import LinkError, TimedOut
 from plumtree_quic.node import instance
 from tests.rigs import inside
-from tests.rigs.marks import rest_slow
+from tests.rigs.marks import sweep
 from tests.rigs.memory_network import Network
 from tests.rigs.nodes import node
 from tests.rigs.virtual_time import run
@@ -19,7 +19,7 @@ from tests.rigs.virtual_time import run
 REQUESTS = 40
 
 
-@pytest.mark.parametrize("seed", rest_slow(range(10), quick=2))
+@pytest.mark.parametrize("seed", sweep(range(10), ci=[0, 1]))
 def test_no_handler_runs_twice_for_one_request(pki, monkeypatch, seed):
     network, ran = Network(seed), Counter()
     monkeypatch.setattr(instance, "UdpSocket", network)

@@ -14,7 +14,7 @@ import pytest
 from plumtree_quic.proto.groups.handover import Handover
 from plumtree_quic.proto.groups.members import InTransit
 from plumtree_quic.proto.groups.replica import SILENCE_S
-from tests.rigs.marks import rest_slow
+from tests.rigs.marks import sweep
 from tests.rigs.replicas import STREAMS, Group, Host
 
 NAMES = "abcdefgh"
@@ -127,13 +127,13 @@ def check_routine(seed):
         assert group.reported_count == 0
 
 
-@pytest.mark.parametrize("first_seed", rest_slow(range(0, 2_000, SEEDS_PER_TEST), 2))
+@pytest.mark.parametrize("first_seed", sweep(range(0, 2_000, SEEDS_PER_TEST), ci=[0, 500, 1_000]))
 def test_no_message_is_lost_in_silence(first_seed):
     for seed in range(first_seed, first_seed + SEEDS_PER_TEST):
         check_with_faults(seed)
 
 
-@pytest.mark.parametrize("first_seed", rest_slow(range(0, 500, SEEDS_PER_TEST), 1))
+@pytest.mark.parametrize("first_seed", sweep(range(0, 500, SEEDS_PER_TEST), ci=[0]))
 def test_each_message_succeeds_once_without_faults_while_a_replica_remains(first_seed):
     for seed in range(first_seed, first_seed + SEEDS_PER_TEST):
         check_routine(seed)
