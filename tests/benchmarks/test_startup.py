@@ -8,6 +8,12 @@ import pytest
 from benchmarks import startup
 
 
+@pytest.fixture(autouse=True)
+def _reuse_bytecode(monkeypatch):
+    """The benchmark's own cache starts empty, so it would compile even the standard library."""
+    monkeypatch.setenv("PYTHONPYCACHEPREFIX", "")
+
+
 def test_node_is_compared_with_its_libraries(tmp_path, capsys):
     programs = {name: startup.PROGRAMS[name] for name in ("node", "libraries")}
     times = startup.measure(programs, 1, tmp_path)

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from plumtree_quic.security.certs import DevCa
-from tests.compat.conftest import HERE, release_sweep
+from tests.compat.conftest import HERE
 from tests.compat.member import FORMS
 from tests.rigs.pki import Pki
 from tests.rigs.waiting import WAIT_S
@@ -79,7 +79,7 @@ def delivery_lines(name, *words):
 
 @pytest.mark.slow
 async def test_old_and_new_nodes_interoperate_through_a_rolling_upgrade(
-    released, current, tmp_path, cluster
+    release, released, current, tmp_path, cluster
 ):
     ca = DevCa.create(tmp_path / "ca")
     for name in "abcd":
@@ -108,6 +108,10 @@ async def test_old_and_new_nodes_interoperate_through_a_rolling_upgrade(
         each.send("request")
     for name, other in itertools.permutations("abcd", 2):
         await running[name].expect({f"reply {other} PING"})
+    # Links use the best key exchange of the release in both directions: b dialed a, and c dialed b.
+    running["b"].send("groups")
+    best = "X25519" if release in ("0.1.0", "0.2.0") else "X25519MLKEM768"
+    await running["b"].expect({f"group a {best}", f"group c {best}", "group d X25519MLKEM768"})
     await running.pop("a").stop()
     await upgrade("a")
     killed = running.pop("c")
@@ -116,28 +120,6 @@ async def test_old_and_new_nodes_interoperate_through_a_rolling_upgrade(
     await upgrade("c")
     for name in "abcd":
         await running.pop(name).stop()
-
-
-@release_sweep("0.2.0", "0.3.0")
-@pytest.mark.slow
-async def test_links_with_a_release_use_its_best_key_exchange_in_both_directions(
-    release, released, current, tmp_path, cluster
-):
-    ca = DevCa.create(tmp_path / "ca")
-    for name in ("old-seed", "new", "old-joiner", "other"):
-        ca.issue(name)
-    seed = await cluster("old-seed", released)
-    new = await cluster("new", current, seed.address)
-    await cluster("old-joiner", released, new.address)
-    await cluster("other", current, new.address)
-    for name in ("old-seed", "old-joiner", "other"):
-        cluster.running[name].send("publish hello")
-        await new.expect(delivery_lines(name, "hello"))
-    new.send("groups")
-    best = "X25519" if release in ("0.1.0", "0.2.0") else "X25519MLKEM768"
-    await new.expect(
-        {f"group old-seed {best}", f"group old-joiner {best}", "group other X25519MLKEM768"}
-    )
 
 
 @pytest.mark.slow

@@ -155,7 +155,7 @@ def test_report_counts_redundant_copies_and_hops():
 
 
 # The cheapest of the first 25 seeds.
-@pytest.mark.parametrize("seed", rest_slow([6, 10, 16, 1, 7, 11, 21, 22], quick=3))
+@pytest.mark.parametrize("seed", rest_slow([6, 10, 16, 1, 7, 11], quick=3))
 def test_randomized_run_holds_all_invariants_and_converges(seed):
     outcome = randomized.run_randomized(seed)
     assert not outcome.violation, f"{outcome.violation}\n{outcome.options}\n{outcome.replay}"

@@ -80,13 +80,19 @@ def slow_links():
     return cluster.report()
 
 
+def storm(seed):
+    outcome = run_randomized(seed)
+    assert not outcome.violation, f"{outcome.violation}\n{outcome.replay}"
+    return outcome.report
+
+
 SCENARIOS = {
     "calm lan": lambda: small_mesh("lan"),
     "calm wan": lambda: small_mesh("wan"),
     "rings": rings,
     "slow links": slow_links,
-    "storm 21": lambda: run_randomized(21).report,
-    "storm 22": lambda: run_randomized(22).report,
+    "storm 21": lambda: storm(21),
+    "storm 22": lambda: storm(22),
 }
 
 
