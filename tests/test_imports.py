@@ -6,7 +6,8 @@ import sys
 import pytest
 
 from plumtree_quic.security.certs import DevCa
-from tests.rigs.marks import rest_slow
+
+pytestmark = pytest.mark.slow
 
 # Needed only once a node is created, or by a rare setting or file format.
 LAZY_MODULES = {
@@ -127,9 +128,7 @@ def test_started_node_needs_no_further_imports(tmp_path):
     assert (result.returncode, result.stdout) == (0, ""), result.stderr
 
 
-@pytest.mark.parametrize(
-    "name", rest_slow(["Node", "Client", "BlockingNode", "Request", "Message"], 2)
-)
+@pytest.mark.parametrize("name", ["Node", "Client", "BlockingNode", "Request", "Message"])
 def test_import_does_not_load_network_or_crypto_modules(name):
     script = f"import sys; from plumtree_quic import {name}; print(*sys.modules)"
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)

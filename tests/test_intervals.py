@@ -29,6 +29,7 @@ def build(steps):
     return runs, model
 
 
+@pytest.mark.slow
 @given(STEPS)
 def test_intervals_match_a_set(steps):
     runs, model = build(steps)
@@ -75,6 +76,7 @@ def test_range_queries_match_a_set(steps, query):
     assert within == sorted(within)
 
 
+@pytest.mark.slow
 @given(st.lists(RANGES))
 def test_of_includes_every_range(ranges):
     runs = Intervals.of(ranges)
@@ -83,6 +85,7 @@ def test_of_includes_every_range(ranges):
     assert Intervals.of(runs.ranges()).ranges() == runs.ranges()
 
 
+@pytest.mark.slow
 @given(STEPS, RANGES)
 def test_gaps_are_counted_below_the_highest_number(steps, new):
     runs, model = build(steps)

@@ -58,6 +58,7 @@ def add_package(environment):
     return package
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", SCRIPTS)
 def test_script_finds_its_checkout(clone, tmp_path, script):
     project = tmp_path / "project"
@@ -128,6 +129,7 @@ def test_half_created_environment_is_rebuilt_around_a_nested_one(clone):
     assert package.exists()
 
 
+@pytest.mark.slow
 def test_environment_that_the_user_created_over_ours_is_left_alone(clone):
     shell(clone, "FAIL_VENV=1 scripts/mkcerts a")
     shutil.rmtree(clone / ".venv/bin")

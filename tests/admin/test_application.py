@@ -57,6 +57,7 @@ async def lone(pki):
 # --- topics ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_subscribed", [False, True])
 async def test_topics_are_counted_exactly_in_mixed_bundles_and_large_messages(pki, is_subscribed):
     async with cluster(pki, "ab", PlumtreeConfig.lan(max_message_size=1 << 20)) as (a, b):

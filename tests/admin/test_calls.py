@@ -31,6 +31,8 @@ from tests.rigs.incident import POLICY
 from tests.rigs.private import virtual
 from tests.rigs.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def samples(node, name):
     """Return a metric's nonzero values, by their labels without any module."""

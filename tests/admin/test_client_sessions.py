@@ -159,6 +159,7 @@ async def test_client_that_reads_no_replies_is_disconnected(node, tmp_path, monk
         assert len(await other.request_any(b"", handler="large")) == 60_000
 
 
+@pytest.mark.slow
 async def test_client_cannot_hold_memory_by_announcing_a_frame(pki, tmp_path, monkeypatch):
     monkeypatch.setattr(client_sessions, "upload_timeout", lambda _size: 0.01)
     config = PlumtreeConfig.lan(max_message_size=10_000_000)
@@ -192,6 +193,7 @@ async def test_large_calls_wait_for_memory_in_order():
     assert shared._available_bytes == 2 * size
 
 
+@pytest.mark.slow
 async def test_flood_of_calls_with_unread_replies_gets_backpressure(node, tmp_path):
     async with AsyncClient(tmp_path) as other, raw_client(tmp_path) as (_, writer):
         sent = 0
@@ -239,6 +241,7 @@ async def test_client_connections_are_limited(node, tmp_path, monkeypatch, caplo
     assert "refused a connection: 1 clients are already connected" in caplog.text
 
 
+@pytest.mark.slow
 async def test_slow_requests_block_no_other_call_and_can_be_canceled(node, tmp_path):
     running = set()
 

@@ -325,6 +325,7 @@ async def test_lagging_subscriber_gets_an_error_and_is_closed(node, path):
         assert "=" not in response["error"]  # the command has no keyword arguments
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["unordered", "fifo"])
 async def test_subscriber_survives_a_burst(node, path, order):
     payloads = [b"%d" % number for number in range(10_000)]

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from plumtree_quic import GiveUp, MemoryStore, PlumtreeConfig
@@ -45,6 +46,7 @@ def status_lines(capsys, response):
     return capsys.readouterr().out.splitlines()
 
 
+@pytest.mark.slow
 @virtual
 async def test_metrics_follow_messages_from_pending_to_expired():
     async with served_group() as (keeper, worker):
@@ -74,6 +76,7 @@ async def test_metrics_follow_messages_from_pending_to_expired():
         assert metrics["kept_group_retention_used_ratio", "g"] == 0
 
 
+@pytest.mark.slow
 @virtual
 async def test_declared_group_shows_its_failed_jobs_and_the_outbox(capsys):
     async def give_up(_worker, _message):
@@ -103,6 +106,7 @@ async def test_declared_group_shows_its_failed_jobs_and_the_outbox(capsys):
         )
 
 
+@pytest.mark.slow
 @virtual
 async def test_scrape_does_not_iterate_over_a_ledger(monkeypatch):
     """A scrape can run in another thread, while the event loop changes the ledger."""
@@ -144,6 +148,7 @@ async def test_status_shows_a_kept_group_and_its_problem(capsys):
         assert ApplicationRecorder(keeper, 0.0).view(1.0)["kept_groups"] == [group]
 
 
+@pytest.mark.slow
 @virtual
 async def test_status_marks_a_durable_group_and_accepts_an_older_nodes_response(capsys):
     async with served_group() as (_, worker):
@@ -156,6 +161,7 @@ async def test_status_marks_a_durable_group_and_accepts_an_older_nodes_response(
     assert line in status_lines(capsys, response)
 
 
+@pytest.mark.slow
 @virtual
 async def test_group_appears_once_on_a_replica_that_also_keeps_its_messages(capsys):
     async with served_group() as (_, worker):
@@ -173,6 +179,7 @@ async def test_group_appears_once_on_a_replica_that_also_keeps_its_messages(caps
     assert view["groups"][0]["subscriber"]["patterns"] == ("orders",)
 
 
+@pytest.mark.slow
 @virtual
 async def test_built_in_handlers_are_not_listed_as_the_applications():
     async with served_group() as (_, worker):

@@ -51,6 +51,7 @@ async def failed_ids(source):
     return [job.id for job in await source.failed("g")]
 
 
+@pytest.mark.slow
 async def test_client_lists_retries_and_discards(pki, tmp_path, client):
     async with declaring(pki, tmp_path) as node, broken_replica(pki, node) as worker:
         ids = await fail_jobs(node, 5)
@@ -75,6 +76,7 @@ async def test_client_lists_retries_and_discards(pki, tmp_path, client):
         await until(lambda: sorted(worker.handled) == [b"001", b"003", b"004"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["Client", "BlockingNode"])
 async def test_blocking_calls(pki, tmp_path, kind):
     async with declaring(pki, tmp_path) as node, broken_replica(pki, node) as worker:
@@ -102,6 +104,7 @@ async def test_outbox_full_means_that_nothing_was_sent(pki, tmp_path, client, co
         await client.broadcast(b"", "news")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("instance", [None, "auto"])
 async def test_long_lists_cross_the_sockets(pki, tmp_path, client, monkeypatch, instance):
     state_dir = tmp_path if instance is None else tmp_path / "7947"
@@ -123,6 +126,7 @@ async def test_long_lists_cross_the_sockets(pki, tmp_path, client, monkeypatch, 
             await client.discard_failed("g", [f"{'a' * 2_000}/{each}/1" for each in range(3_000)])
 
 
+@pytest.mark.slow
 async def test_request_without_a_selection_changes_nothing(pki, tmp_path):
     async with declaring(pki, tmp_path) as node, broken_replica(pki, node):
         ids = await fail_jobs(node, 1)
@@ -135,6 +139,7 @@ async def test_request_without_a_selection_changes_nothing(pki, tmp_path):
         assert await failed_ids(node) == ids
 
 
+@pytest.mark.slow
 @pytest.mark.threat("local-user")
 @pytest.mark.parametrize("granted", ["publish,subscribe,request,operate", "publish,operate"])
 async def test_guest_cannot_retry_or_discard(pki, tmp_path, client, command, monkeypatch, granted):
@@ -162,6 +167,7 @@ async def test_guest_cannot_retry_or_discard(pki, tmp_path, client, command, mon
         assert await failed_ids(node) == ids
 
 
+@pytest.mark.slow
 async def test_command_lists_retries_and_discards(pki, tmp_path, command, monkeypatch):
     async with declaring(pki, tmp_path) as node, broken_replica(pki, node) as worker:
         ids = await fail_jobs(node, 4)
@@ -261,6 +267,7 @@ async def test_all_instances_of_a_state_directory_are_covered(
         assert (code, "worker-2 was not changed" in errors) == (0, True)
 
 
+@pytest.mark.slow
 async def test_forget_group_says_what_it_discards(pki, tmp_path, command):
     async with declaring(pki, tmp_path) as node:
         async with broken_replica(pki, node):

@@ -72,6 +72,7 @@ async def test_finished_large_call_frees_its_memory_before_its_reply_is_read(
         assert max(calls) < BUDGET_BYTES
 
 
+@pytest.mark.slow
 async def test_slow_large_calls_of_one_client_leave_memory_for_others(served, tmp_path):
     node, budget = served
     gate = asyncio.Event()

@@ -113,6 +113,7 @@ async def call(connection, **fields):
     return (await asyncio.wait_for(frames.next(), WAIT_S))[0]
 
 
+@pytest.mark.slow
 async def test_real_guest_cannot_acknowledge_for_the_embedding_application(host, monkeypatch):
     code = """
 with Client(state_dir) as client:

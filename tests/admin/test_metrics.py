@@ -58,6 +58,7 @@ async def test_labels_never_name_a_member(pki):
             assert set(scrape(a)) == alone
 
 
+@pytest.mark.slow
 async def test_received_copies_equal_deliveries_plus_duplicates(pki):
     async with cluster(pki, "abc") as nodes:
         for number in range(20):

@@ -71,6 +71,7 @@ async def serve(pki, state_dir):
         await (each.close() if isinstance(each, ControlServer) else each.shutdown())
 
 
+@pytest.mark.slow
 @pytest.mark.threat("local-user")
 @pytest.mark.parametrize(
     ("permission", "allowed"),
@@ -100,6 +101,7 @@ async def test_group_has_only_its_permissions_plus_status(
         assert permission in found[call]
 
 
+@pytest.mark.slow
 async def test_default_permissions_are_publish_subscribe_and_request(serve, state_dir, monkeypatch):
     await serve(GROUP)
     found = await other_user.run(monkeypatch, TRY_ALL, state_dir, groups=[GROUP])
@@ -108,6 +110,7 @@ async def test_default_permissions_are_publish_subscribe_and_request(serve, stat
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.threat("local-user")
 @pytest.mark.linux
 async def test_user_outside_the_groups_is_denied_with_a_hint(serve, state_dir, monkeypatch):
@@ -119,6 +122,7 @@ async def test_user_outside_the_groups_is_denied_with_a_hint(serve, state_dir, m
         assert "usermod -aG" in result
 
 
+@pytest.mark.slow
 @pytest.mark.threat("local-user")
 async def test_other_files_in_the_state_directory_stay_private(serve, state_dir, monkeypatch):
     """A user with access to the sockets tries to read the state directory. It cannot be listed, and
@@ -143,6 +147,7 @@ print(json.dumps([outcome(os.listdir, state_dir), *(outcome(read, each) for each
     assert all(each.startswith("PermissionError") for each in found) or not IS_ROOT
 
 
+@pytest.mark.slow
 async def test_group_finds_every_node_in_a_shared_directory(serve, state_dir, monkeypatch):
     first = await serve(GROUP, instance="auto")
     second = await serve(GROUP, instance="auto")
@@ -152,6 +157,7 @@ async def test_group_finds_every_node_in_a_shared_directory(serve, state_dir, mo
     assert await other_user.run(monkeypatch, code, state_dir, group=GROUP) == "done"
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 async def test_inaccessible_socket_error_names_the_group(serve, state_dir, monkeypatch):
     await serve(GROUP)
@@ -170,6 +176,7 @@ print(json.dumps(calls))
         assert "usermod -aG" in result
 
 
+@pytest.mark.slow
 async def test_client_without_directory_access_fails_immediately(serve, state_dir, monkeypatch):
     await serve()
     if not IS_ROOT:
@@ -228,6 +235,7 @@ async def test_unauthorized_user_cannot_hold_a_connection(serve, state_dir, monk
         writer.close()
 
 
+@pytest.mark.slow
 async def test_unauthorized_user_cannot_hold_a_connection_by_not_reading(
     serve, state_dir, monkeypatch
 ):

@@ -15,6 +15,7 @@ from tests.rigs.waiting import WAIT_S, until
 OPTIONS = [{}, {"concurrency": 5}, {"group": "g"}, {"group": "g", "concurrency": 5}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_backlog", [False, True])
 @pytest.mark.parametrize("options", OPTIONS, ids=str)
 @virtual
@@ -64,6 +65,7 @@ async def test_status_names_a_call_that_is_stuck_in_a_thread(options, monkeypatc
         await until(lambda: not is_stuck())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"group": "g"}], ids=str)
 @virtual
 async def test_message_that_waits_for_a_retry_is_not_stuck(options):

@@ -164,6 +164,7 @@ async def test_give_up_is_not_acknowledged_if_its_dead_letter_is_rejected(tmp_pa
             assert len(await take_all(b.subscribe("orders", ack="manual"))) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("is_drained", "dead_letter", "expected"),
     [
@@ -190,6 +191,7 @@ async def test_replica_can_give_up_while_it_stops(caplog, is_drained, dead_lette
         assert (len(other.started), outcomes(caplog)) == (is_drained, expected)
 
 
+@pytest.mark.slow
 @virtual
 async def test_no_replica_gets_the_dead_letters_of_its_group():
     async with cluster(1) as net:

@@ -57,6 +57,7 @@ async def exceed_own_timeout(message):
         await hang()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [{}, {"concurrency": 2, "key": lambda _: ""}, {"group": "g", "key": lambda _: ""}],

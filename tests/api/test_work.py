@@ -116,6 +116,7 @@ async def test_failing_key_falls_back_to_the_message_id(host, caplog):
     assert "SECRET" not in caplog.text
 
 
+@pytest.mark.slow
 @virtual
 async def test_delay_doubles_with_jitter_and_one_bad_message_keeps_health():
     async with cluster(2) as (a, b):
@@ -213,6 +214,7 @@ async def test_private_dead_letter_needs_the_same_audience(tmp_path):
         assert b.stats()["dead_letters_unsent"] == 2
 
 
+@pytest.mark.slow
 @virtual
 async def test_refused_dead_letter_stays_unacknowledged_and_shows_in_health(tmp_path):
     deny = '[[deny]]\nidentities = ["/node/*"]\nmay = ["publish"]\ntopics = ["failed"]\n'

@@ -11,6 +11,8 @@ import pytest
 from benchmarks.compare import run
 from benchmarks.compare.__main__ import SYSTEMS
 
+pytestmark = pytest.mark.slow
+
 BLOCKED = """
 import resource, signal, subprocess, sys, tempfile
 from benchmarks.cleanup import clean_exit
@@ -79,7 +81,6 @@ async def test_dead_subscriber_ends_the_wait_for_the_publisher():
     assert not any(Path(f"/proc/{pid}").exists() for pid in pids)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [

@@ -49,6 +49,7 @@ def test_lost_message_fails_the_run():
     assert "received message 17 0 times" in result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("option", "reason"), [("--max-minutes", "minutes of CPU time"), ("--max-gb", "GB of memory")]
 )

@@ -7,6 +7,8 @@ import pytest
 
 from benchmarks import startup
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _reuse_bytecode(monkeypatch):

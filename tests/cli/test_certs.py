@@ -413,6 +413,7 @@ def python(*arguments, **options):
     )
 
 
+@pytest.mark.slow
 def test_certs_loads_no_quic_stack():
     program = (
         "import sys\n"
@@ -438,6 +439,7 @@ def test_missing_cli_extra_is_reported():
     assert "install the cli extra with: " in done.stderr
 
 
+@pytest.mark.slow
 def test_closed_pipe_causes_no_traceback(out):
     done = subprocess.run(
         [

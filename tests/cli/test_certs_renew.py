@@ -46,6 +46,7 @@ def follow_advice(capsys, names=""):
     assert run(shlex.split(command.replace("[NAME...]", names).replace("NAME...", names))) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key_type", KEY_TYPES)
 def test_renewal_keeps_identity_key_type_and_lifetime(key_type):
     cli(f"--trust-domain shop --key-type {key_type} --days 9 a")

@@ -98,6 +98,7 @@ async def test_connect_uses_the_credentials_and_cluster_of_the_file(config):
         assert await asyncio.to_thread(run, [*arguments, "--cluster", "green"]) == 1
 
 
+@pytest.mark.slow
 def test_invalid_setting_is_logged_in_the_format_of_the_file(config):
     config.write_text('[node]\nlog_format = "json"\ninstance = "Not Valid"')
     result = subprocess.run([*PROGRAM, "node"], capture_output=True, text=True, check=False)

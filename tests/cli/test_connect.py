@@ -13,7 +13,6 @@ from plumtree_quic import Node, PlumtreeConfig, QuicConfig
 from plumtree_quic.cli.main import run
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.pki.identity import Step
-from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import joined
 from tests.rigs.pki import Pki, key_pem, utc
 from tests.rigs.terminals import silent_address
@@ -133,6 +132,7 @@ async def test_ipv6_address_and_host_name_work(ca):
         assert await connect(f"localhost:{port}", *flags(ca)) == 0
 
 
+@pytest.mark.slow
 async def test_rejection_by_the_peer_is_reported_with_its_alert(ca, tmp_path, capsys):
     other_ca = DevCa.create(tmp_path / "other", trust_domain="test")
     other_ca.issue("b")
@@ -232,11 +232,10 @@ def test_closed_port_is_reported(ca, capsys):
     assert "the port is closed" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "response",
-    rest_slow(
-        [b"HTTP/1.1 400 Bad Request\r\n", b"\x80\0\0\0\0" + bytes(40), b"\xf0\0\0\0\1" + bytes(40)]
-    ),
+    [b"HTTP/1.1 400 Bad Request\r\n", b"\x80\0\0\0\0" + bytes(40), b"\xf0\0\0\0\1" + bytes(40)],
     ids=["http", "version negotiation", "retry without a token"],
 )
 def test_other_service_at_the_address_is_reported(ca, capsys, response):

@@ -17,6 +17,8 @@ from tests.rigs.other_user import GROUP
 from tests.rigs.waiting import WAIT_S, until
 from tests.rigs.workers import publish
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def node(pki, tmp_path):

@@ -51,6 +51,7 @@ def run(tmp_path):
     return run
 
 
+@pytest.mark.slow
 async def test_async_client_reads_writes_and_watches_across_a_restart(pki, tmp_path):
     async with AsyncClient(tmp_path) as client:
         shared = client.shared_map("flags", int)
@@ -73,6 +74,7 @@ async def test_async_client_reads_writes_and_watches_across_a_restart(pki, tmp_p
             assert await waiting == ("a", None)
 
 
+@pytest.mark.slow
 async def test_blocking_client_moves_a_map_of_many_pages(flags, tmp_path):
     values = {f"key{number}": bytes([number]) * 30_000 for number in range(20)}
 
@@ -118,6 +120,7 @@ def test_import_reads_files_as_people_save_them(text, encoding, tmp_path):
     }
 
 
+@pytest.mark.slow
 async def test_invalid_file_changes_nothing(flags, run, tmp_path):
     large = ",".join(f'"{number}": "{"x" * 32_000}"' for number in range(140))
     await flags.ready()
@@ -137,6 +140,7 @@ def large_values(prefix, count):
     return {f"{prefix}{number}": "x" * 30_000 for number in range(count)}
 
 
+@pytest.mark.slow
 async def test_large_import_into_a_full_map_changes_nothing_unless_it_replaces(flags, run):
     await run("import", "-", stdin=json.dumps(large_values("old", 120)))
     new = large_values("new", 40)
@@ -147,6 +151,7 @@ async def test_large_import_into_a_full_map_changes_nothing_unless_it_replaces(f
     assert (output, set(flags)) == ("keys imported: 40, deleted: 120\n", set(new))
 
 
+@pytest.mark.slow
 async def test_replace_needs_an_explicitly_empty_object_to_delete_everything(flags, run):
     await flags.put("a", b"on")
     with pytest.raises(ConfigError, match="standard input is empty"):
@@ -157,6 +162,7 @@ async def test_replace_needs_an_explicitly_empty_object_to_delete_everything(fla
     assert flags == {}
 
 
+@pytest.mark.slow
 async def test_typed_node_rejects_invalid_writes_from_every_source(node, flags, run, tmp_path):
     node.shared_map("flags", str)
     async with AsyncClient(tmp_path) as client:
@@ -177,6 +183,7 @@ async def test_typed_node_rejects_invalid_writes_from_every_source(node, flags, 
     assert flags == {}
 
 
+@pytest.mark.slow
 async def test_map_opened_with_two_types_accepts_either(node, flags):
     await node.shared_map("flags", int).put("a", 1)
     await node.shared_map("flags", str).put("b", "x")
@@ -185,6 +192,7 @@ async def test_map_opened_with_two_types_accepts_either(node, flags):
         await flags.put("a", b"[]")
 
 
+@pytest.mark.slow
 async def test_invalid_value_shows_in_health_until_it_is_replaced(node, flags):
     def reasons():
         return [each for each in node.health().reasons if "key 'a' of map 'flags'" in each]
@@ -199,6 +207,7 @@ async def test_invalid_value_shows_in_health_until_it_is_replaced(node, flags):
     assert not reasons()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "text", "expected"),
     [
@@ -220,11 +229,13 @@ async def test_imported_value_reads_as_written(node, run, kind, text, expected):
     assert shared["a"] == expected
 
 
+@pytest.mark.slow
 async def test_typed_option_quotes_strings_on_a_node_without_the_type(flags, run):
     await run("import", "--typed", "-", stdin='{"a": "600", "b": 600}')
     assert flags == {"a": b'"600"', "b": b"600"}
 
 
+@pytest.mark.slow
 async def test_export_survives_a_json_tool_that_needs_valid_unicode(flags, run):
     values = {"a": bytes(range(256)), "b": b'{"$base64":"AA=="}', "c": b"1.10", "d": "\0é".encode()}
     await flags.put_many(values | {"dropped": b""})
@@ -234,6 +245,7 @@ async def test_export_survives_a_json_tool_that_needs_valid_unicode(flags, run):
     assert flags == values
 
 
+@pytest.mark.slow
 async def test_default_loses_to_writes_deletions_and_greater_defaults(flags, tmp_path):
     def set_default(key, value):
         with Client(tmp_path) as client:
@@ -250,6 +262,7 @@ async def test_default_loses_to_writes_deletions_and_greater_defaults(flags, tmp
     assert flags == {"written": b"1", "default": b"7", "later": b"1"}
 
 
+@pytest.mark.slow
 async def test_node_without_map_update_is_not_overwritten(flags, run, tmp_path, monkeypatch):
     monkeypatch.setattr(client_sessions, "MAX_UPDATE_BYTES", 0)
     await run("import", "-", stdin=json.dumps(large_values("a", 5)))
@@ -261,6 +274,7 @@ async def test_node_without_map_update_is_not_overwritten(flags, run, tmp_path, 
     assert flags == dict.fromkeys(large_values("a", 5), b"x" * 30_000)
 
 
+@pytest.mark.slow
 async def test_entry_has_the_author_and_time_in_clients_and_commands(node, flags, run, tmp_path):
     def read(key):
         with Client(tmp_path) as client:
@@ -282,6 +296,7 @@ async def test_entry_has_the_author_and_time_in_clients_and_commands(node, flags
     assert await run("list", "--long") == f"2023-11-14T22:13:20Z\t{node.id}\ta\n-\t{node.id}\tb\n"
 
 
+@pytest.mark.slow
 async def test_rewrite_changes_authors_but_never_beats_an_unseen_change(node, flags, run):
     await flags.ready()
     copy = inside.map_copies(node)["flags"]
@@ -305,6 +320,7 @@ async def test_rewrite_changes_authors_but_never_beats_an_unseen_change(node, fl
     assert copy.state.merge("a", MapEntry(2_000, False, b"new"), copy.wall_us()) == "merged"
 
 
+@pytest.mark.slow
 async def test_default_loses_to_a_write_after_the_clock_steps_back(node, flags):
     await flags.put("a", b"0")
     state = inside.map_copies(node)["flags"].state

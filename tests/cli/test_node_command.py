@@ -21,7 +21,6 @@ from plumtree_quic.cli.main import run
 from plumtree_quic.security.certs import DevCa
 from tests.rigs import dns, inside
 from tests.rigs.clients import serving
-from tests.rigs.marks import rest_slow
 from tests.rigs.relay import free_port
 from tests.rigs.terminals import (
     PROGRAM,
@@ -125,6 +124,7 @@ def test_stdin_is_held_until_a_seed_responds(files):
             b.until("a: early")
 
 
+@pytest.mark.slow
 def test_piped_input_is_sent_completely_except_oversized_lines(files):
     lines = [b"line %d" % number for number in range(3000)]
     with (
@@ -379,7 +379,8 @@ def signal_disposition(number, action):
         signal.signal(number, before)
 
 
-@pytest.mark.parametrize("number", rest_slow([signal.SIGTERM, signal.SIGINT, signal.SIGHUP]))
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 def test_signal_makes_the_node_leave_gracefully(files, number, monkeypatch):
     monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
     # The tests themselves may be running under `nohup`.
@@ -507,7 +508,8 @@ def test_node_runs_with_stdin_closed(files, flags):
     assert "Traceback" not in text
 
 
-@pytest.mark.parametrize("redirection", rest_slow(["<&- >&- 2>&-", ">&-", "2>&-"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("redirection", ["<&- >&- 2>&-", ">&-", "2>&-"])
 def test_command_does_not_crash_with_closed_standard_streams(files, redirection):
     done = subprocess.run(
         shell_command(redirection, "status", "--state-dir", str(files)),

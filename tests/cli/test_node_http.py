@@ -9,7 +9,6 @@ import urllib.request
 import pytest
 
 from plumtree_quic.system import install_hint
-from tests.rigs.marks import rest_slow
 from tests.rigs.terminals import (
     PROGRAM,
     identity,
@@ -19,6 +18,8 @@ from tests.rigs.terminals import (
     word_after,
 )
 from tests.rigs.waiting import WAIT_S
+
+pytestmark = pytest.mark.slow
 
 
 def get(url):
@@ -39,7 +40,6 @@ def test_page_and_probes_are_served_at_separate_addresses(files):
         assert node.end() == 0
 
 
-@pytest.mark.slow
 def test_http_port_in_use_is_a_transient_failure(files):
     with socket.create_server(("127.0.0.1", 0)) as listener, silent_address() as seed:
         taken = "{}:{}".format(*listener.getsockname())
@@ -52,14 +52,13 @@ def test_http_port_in_use_is_a_transient_failure(files):
     )
 
 
-@pytest.mark.slow
 def test_invalid_address_is_reported_before_the_node_starts(files):
     error = failed_start(files, "--http-probes", "9464")
     assert error.startswith("error: --http-probes: '9464' is not host:port")
     assert "listens on" not in error
 
 
-@pytest.mark.parametrize("module", rest_slow(["aiohttp", "prometheus_client"]))
+@pytest.mark.parametrize("module", ["aiohttp", "prometheus_client"])
 def test_missing_package_error_names_the_extra(files, module):
     program = patched_program(f"import sys; sys.modules[{module!r}] = None")
     error = failed_start(files, "--http", ":0", program=program)

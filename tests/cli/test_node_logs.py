@@ -14,10 +14,11 @@ import pytest
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig
-from tests.rigs.marks import rest_slow
 from tests.rigs.pki import Pki, key_pem
 from tests.rigs.terminals import PROGRAM, identity, patched_program, silent_address
 from tests.rigs.waiting import WAIT_S
+
+pytestmark = pytest.mark.slow
 
 PASSWORD = "open-sesame-4711"
 PAYLOAD = "marked-payload-0815"
@@ -82,7 +83,6 @@ def address_of(node):
     raise AssertionError
 
 
-@pytest.mark.slow
 def test_logs_contain_no_payload_key_or_password(files):
     secret = {"PLUMTREE_KEY_PASSWORD": PASSWORD}
     arguments = ("--log-format", "json", "--stdin", "--set", "max_message_size=4096")
@@ -116,7 +116,6 @@ def test_logs_contain_no_payload_key_or_password(files):
     assert joined["peer"] == "spiffe://test/node/b"
 
 
-@pytest.mark.slow
 def test_join_failure_is_a_warning_with_its_own_event(files):
     def failure_line(node):
         lines = node.until("could not join").splitlines()
@@ -188,7 +187,6 @@ def faulty_service_log(files, name, *arguments):
     return log.read_text().splitlines()
 
 
-@pytest.mark.slow
 def test_warnings_and_uncaught_errors_use_the_log_format(files):
     first, *text = faulty_service_log(files, "b")
     assert first.startswith("spiffe://test/node/b listens on ")
@@ -204,13 +202,11 @@ def test_warnings_and_uncaught_errors_use_the_log_format(files):
 
 @pytest.mark.parametrize(
     ("arguments", "status"),
-    rest_slow(
-        [
-            (("--set", "eager_fanuot=3"), 2),
-            (("--http", "9464"), 2),
-            (("--cert", "none.crt"), 1),
-        ]
-    ),
+    [
+        (("--set", "eager_fanuot=3"), 2),
+        (("--http", "9464"), 2),
+        (("--cert", "none.crt"), 1),
+    ],
 )
 def test_startup_failure_is_logged_as_json(files, arguments, status):
     with running(files, "b", *JSON, *arguments) as failed:
@@ -235,7 +231,6 @@ def test_spans_go_to_the_configured_exporter(files):
     assert '"service.name": "orders"' in spans
 
 
-@pytest.mark.slow
 def test_missing_exporter_is_reported_at_startup(files):
     with running(files, "b", "--tracing", "nobody-has-this") as failed:
         failed.until("error: --tracing: no exporter named 'nobody-has-this' is installed")

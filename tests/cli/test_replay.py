@@ -61,6 +61,7 @@ async def test_each_message_is_replayed_once_and_a_dry_run_publishes_nothing(nod
     assert payloads == [b"forged", b"tea", bytes(200_000)]
 
 
+@pytest.mark.slow
 async def test_replay_ends_although_the_letters_keep_failing(node, replay):
     calls = []
 
@@ -75,6 +76,7 @@ async def test_replay_ends_although_the_letters_keep_failing(node, replay):
     assert (code, outcomes(output).count("replayed")) == (0, 50)
 
 
+@pytest.mark.slow
 async def test_more_letters_than_a_buffer_holds(node, replay):
     payloads = [b"%d" % number for number in range(2_500)]
     await node.broadcast_many(payloads, "failed", headers=letter("orders.new", "1"))
@@ -111,6 +113,7 @@ async def test_letter_outside_the_topics_cannot_fail_the_command(node, replay):
     assert (code, outcomes(output)) == (0, ["skipped"])
 
 
+@pytest.mark.slow
 @virtual
 async def test_letters_that_are_evicted_during_a_replay_fail_it():
     count = 3 * BUFFER_SIZE
@@ -165,6 +168,7 @@ async def publish_letters(node, count, interval_s):
         await asyncio.sleep(interval_s)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [{"retention_s": 50.0}, {"messages_max": 2}])
 @virtual
 async def test_replay_warns_only_if_it_is_asked_for_an_evicted_period(limit):
@@ -187,6 +191,7 @@ async def test_new_store_fetches_what_peers_retain_and_does_not_warn():
             assert await warnings_and_count(node, 3_600.0) == ([], 3)
 
 
+@pytest.mark.slow
 @virtual
 async def test_new_store_warns_about_the_time_that_its_peers_no_longer_retain():
     async with cluster(1) as net:

@@ -79,6 +79,7 @@ async def test_members_lists_handlers_and_filters_by_short_name(request_command,
         assert found.split()[1:] == b.split()[1:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("options", "status", "output"), [
     (["--handler=nobody"], 1, "no live member has a handler 'nobody'"),
     (["--handler=nobody", "--all"], 1, "no live member has a handler 'nobody'"),

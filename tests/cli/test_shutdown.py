@@ -8,7 +8,6 @@ import sys
 
 import pytest
 
-from tests.rigs.marks import rest_slow
 from tests.rigs.terminals import address_of, local_peer, started
 from tests.rigs.waiting import WAIT_S
 
@@ -56,7 +55,8 @@ def test_second_signal_forces_an_exit_and_reports_unsent_bytes(files):
         a.until("forced exit with 0 bytes unsent")
 
 
-@pytest.mark.parametrize("options", rest_slow([[], ["--print"]]), ids=["silent", "prints"])
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [[], ["--print"]], ids=["silent", "prints"])
 def test_older_process_with_the_same_certificate_exits_with_3(files, options):
     with (
         started(files, "a", *options) as first,

@@ -7,9 +7,9 @@ import pytest
 from plumtree_quic.cli.main import run
 from plumtree_quic.sim.scenarios import catalog as scenarios
 from plumtree_quic.sim.scenarios.catalog import SCENARIOS, Metric, ScenarioResult
-from tests.rigs.marks import rest_slow
 
 
+@pytest.mark.slow
 def test_json_is_one_object_on_the_last_line(capsys):
     assert run(["sim", "stable", "--nodes", "8", "--seed", "3", "--json"]) == 0
     out = capsys.readouterr()
@@ -77,7 +77,14 @@ def test_plots_without_matplotlib_name_the_extra(capsys, tmp_path, monkeypatch):
     assert "install the sim extra with: " in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("scenario", rest_slow(name for name in SCENARIOS if name != "borders"))
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        pytest.param(name, marks=[pytest.mark.slow] if name in ("churn", "crashes") else [])
+        for name in SCENARIOS
+        if name != "borders"
+    ],
+)
 def test_scenario_runs_with_its_minimum_node_count(capsys, scenario):
     nodes = str(SCENARIOS[scenario].min_nodes)
     assert run(["sim", scenario, "--nodes", nodes, "--share", "0.95", "--seconds", "1"]) in (0, 1)

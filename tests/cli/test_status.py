@@ -20,7 +20,6 @@ from plumtree_quic.cli.main import run
 from plumtree_quic.cli.status import elide, name_shortener
 from plumtree_quic.cli.top import compute_rates, render_screen
 from plumtree_quic.security.certs import DevCa
-from tests.rigs.marks import rest_slow
 from tests.rigs.pki import Pki
 from tests.rigs.terminals import PROGRAM, address_of, started
 from tests.rigs.waiting import WAIT_S
@@ -55,6 +54,7 @@ def output_of(capsys, *arguments):
     return capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_json_output_is_one_object_on_one_line(pair, capsys):
     _, b = pair
     output_of(capsys, "publish", "--state-dir", b, "hello")
@@ -212,7 +212,8 @@ async def test_reload_fails_while_a_crl_is_invalid(tmp_path, monkeypatch, capsys
         await control.close()
 
 
-@pytest.mark.parametrize("status", rest_slow([0, 143]), ids=["q", "SIGTERM"])
+@pytest.mark.slow
+@pytest.mark.parametrize("status", [0, 143], ids=["q", "SIGTERM"])
 def test_top_is_live_in_a_terminal_and_restores_it(pair, status):
     _, b = pair
     controller, device = pty.openpty()
@@ -280,6 +281,7 @@ def test_elided_names_keep_their_end():
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 def test_common_prefix_is_removed_from_names():
     name = name_shortener(["spiffe://t/ns/x/a", "spiffe://t/ns/xy/b"])
     assert name("spiffe://t/ns/x/a") == "x/a"

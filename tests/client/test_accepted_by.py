@@ -63,6 +63,7 @@ def waits(monkeypatch):
     return groups
 
 
+@pytest.mark.slow
 async def test_only_the_named_group_and_replicas_can_accept(pki, node, publisher):
     receipt = await publisher.broadcast(b"tea", "orders")
     with pytest.raises(NotCovered, match="'g'") as caught:
@@ -93,6 +94,7 @@ async def test_invalid_arguments_are_rejected(publisher):
     await publisher.broadcast(b"still connected")
 
 
+@pytest.mark.slow
 async def test_split_broadcast_many_is_accepted_only_as_a_whole(pki, node, tmp_path):
     payloads = [bytes([number]) * 40_000 for number in range(3)]  # one call each
     async with AsyncClient(tmp_path) as client, replica_of(pki, node, rejected=[b"x" * 40_000]):
@@ -102,6 +104,7 @@ async def test_split_broadcast_many_is_accepted_only_as_a_whole(pki, node, tmp_p
             await receipt.accepted_by("g", 1.0)
 
 
+@pytest.mark.slow
 async def test_messages_between_the_calls_of_a_broadcast_many_do_not_count(pki, node, tmp_path):
     async with AsyncClient(tmp_path) as client, replica_of(pki, node, rejected=[b"x" * 40_000]):
         receipt, *_ = await asyncio.gather(
@@ -112,6 +115,7 @@ async def test_messages_between_the_calls_of_a_broadcast_many_do_not_count(pki, 
         await receipt.accepted_by("g", WAIT_S)
 
 
+@pytest.mark.slow
 async def test_restarted_node_is_not_asked_but_still_offers_the_message(pki, tmp_path):
     async with AsyncClient(tmp_path, timeout=WAIT_S) as client:
         async with serving(pki, tmp_path, store=SqliteStore(tmp_path / "store.db")):
@@ -131,6 +135,7 @@ async def test_restarted_node_is_not_asked_but_still_offers_the_message(pki, tmp
             await until(lambda: sorted(worker.handled) == [b"new", b"old"])
 
 
+@pytest.mark.slow
 async def test_leaving_node_still_answers(pki, tmp_path):
     async with nodes.node(pki) as node, replica_of(pki, node), AsyncClient(tmp_path) as client:
         control = ControlServer(node, tmp_path)

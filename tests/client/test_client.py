@@ -77,6 +77,7 @@ client.broadcast(b"done", "done")
 """
 
 
+@pytest.mark.slow
 async def test_clients_of_one_node_receive_each_others_messages(node, tmp_path):
     workers = [await run(WORKER, tmp_path, name) for name in ("first", "second")]
     for each in workers:
@@ -86,6 +87,7 @@ async def test_clients_of_one_node_receive_each_others_messages(node, tmp_path):
     assert output == [(b"second\n[]\n", b""), (b"first\n[]\n", b"")]
 
 
+@pytest.mark.slow
 async def test_process_exits_silently_without_closing_its_client(node, tmp_path):
     process = await run(
         "import sys, plumtree_quic\nplumtree_quic.Client(sys.argv[1]).members()", tmp_path
@@ -230,6 +232,7 @@ async def test_subscription_reports_a_gap_when_its_node_joins_a_cluster(pki, tmp
         assert (await reading).payload == b"2"
 
 
+@pytest.mark.slow
 def test_subscription_survives_a_killed_node(files):
     gaps, state_dir = [], str(files / "state")
     with Client(state_dir, timeout=WAIT_S) as client:
@@ -306,6 +309,7 @@ async def test_blocked_broadcast_fails_over_when_its_node_leaves(pki, tmp_path):
             assert (await late).id.origin == node.id
 
 
+@pytest.mark.slow
 async def test_request_interrupted_by_a_leave_may_have_been_executed(pki, tmp_path):
     handler_started = asyncio.Event()
 
@@ -333,6 +337,7 @@ def test_call_without_a_node_fails_and_sends_nothing(tmp_path):
         Client(tmp_path, timeout=0.1).broadcast(b"lost")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("late_answers")
 async def test_requests_reach_other_members_and_return_their_errors(pki, tmp_path):
     async with serving(pki, tmp_path) as a, nodes.node(pki, "b") as b:
@@ -385,6 +390,7 @@ async def test_request_all_returns_each_members_reply_or_error(pki, tmp_path):
                 client.request_all(b"", handler="name", among="b")
 
 
+@pytest.mark.slow
 async def test_large_requests_and_replies_are_supported(pki, tmp_path):
     config = PlumtreeConfig.lan(max_message_size=3_000_000)
     payload = bytes(range(250)) * 12_000
@@ -563,6 +569,7 @@ gc.collect()
 """
 
 
+@pytest.mark.slow
 async def test_garbage_collected_client_prints_no_warnings(node, tmp_path):
     process = await run(DROPPED, tmp_path)
     assert (*await process.communicate(), process.returncode) == (b"", b"", 0)
@@ -576,6 +583,7 @@ def test_subscribe_has_the_same_defaults_as_on_a_node(kind):
         assert parameter.default == node_parameters[name].default, name
 
 
+@pytest.mark.slow
 async def test_unawaited_acks_are_flushed_when_the_client_closes(pki, tmp_path):
     async with serving(pki, tmp_path, store=MemoryStore()) as node:
         async with AsyncClient(tmp_path) as client:
@@ -640,6 +648,7 @@ for closed in ("client", "subscription"):
 """
 
 
+@pytest.mark.slow
 async def test_inherited_subscription_stays_closed_in_a_child(node, tmp_path):
     process = await run(CLOSING_CHILD, tmp_path)
     output = await process.communicate()

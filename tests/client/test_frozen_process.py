@@ -2,6 +2,8 @@
 
 import logging
 
+import pytest
+
 from plumtree_quic import AsyncClient
 from tests.rigs.clients import answers_ping_and_probe, output_of, serving
 from tests.rigs.site import Site
@@ -43,6 +45,7 @@ finally:
 """
 
 
+@pytest.mark.slow
 async def test_subscriber_in_a_forked_child_leaves_a_suspended_node(pki, tmp_path):
     Site(tmp_path, "b")
     async with serving(pki, tmp_path / "spare"):

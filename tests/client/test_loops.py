@@ -1,6 +1,10 @@
 """Clients alongside the application's event loops and thread pools."""
 
+import pytest
+
 from tests.rigs.clients import output_of
+
+pytestmark = pytest.mark.slow
 
 LOOPS = """
 import asyncio, os, sys

@@ -137,6 +137,7 @@ def test_tracer_is_validated(kind, traced):
         kind("run", tracer=traced.provider)
 
 
+@pytest.mark.slow
 async def test_client_without_a_tracer_does_not_import_opentelemetry(pki, tmp_path):
     script = """
 import sys

@@ -28,6 +28,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.threat("policy")
 @pytest.mark.parametrize("release", ["0.2.0"], indirect=True)
 async def test_old_node_can_neither_call_nor_serve_a_private_handler(released, tmp_path):

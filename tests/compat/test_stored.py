@@ -96,6 +96,7 @@ async def test_restart_advances_the_epoch_and_keeps_known_peers(tmp_path, state,
     assert int((state / "epoch").read_text()) > before
 
 
+@pytest.mark.slow
 def test_store_gains_the_key_table_and_still_opens_in_its_release(state, released):
     key = StoredKey(NodeId.parse("spiffe://test/node/a"), bytes(32), b"grant", 1, ("pay.eu",))
     store = SqliteStore(state / "messages.db", retention_s=CENTURY_S)

@@ -16,7 +16,6 @@ from plumtree_quic.store.names import subscription_key
 from tests.admin.test_guests import ALICE, BOB, OWNER, host  # noqa: F401
 from tests.compat.conftest import HERE, since
 from tests.compat.test_stored import CENTURY_S, expected, read, state, summarize  # noqa: F401
-from tests.rigs.marks import rest_slow
 from tests.rigs.store import opened
 
 CLERK = {"own": True, "ack": "manual", "name": "clerk"}
@@ -33,10 +32,9 @@ def position(directory, uid):
         return driven.store.reader(subscription_key(driven.store, "clerk", uid))
 
 
+@pytest.mark.slow
 @unowned
-@pytest.mark.parametrize(
-    ("first", "second"), rest_slow([(ALICE, BOB), (OWNER, ALICE), (ALICE, OWNER)])
-)
+@pytest.mark.parametrize(("first", "second"), [(ALICE, BOB), (OWNER, ALICE), (ALICE, OWNER)])
 async def test_first_user_gets_the_position_and_keeps_it(host, release, expected, first, second):
     shutil.copy(HERE / f"stored-{release}/messages.db", host.state_dir)
     config = PlumtreeConfig.lan(max_message_size=1 << 20)
@@ -87,6 +85,7 @@ def test_unclaimed_names_count_against_no_users_limit(state):
     assert not position(state, ALICE).is_new
 
 
+@pytest.mark.slow
 @unowned
 def test_crash_at_any_statement_leaves_the_position_with_one_user(state, tmp_path):
     shutil.copytree(state, tmp_path / "reference")
@@ -113,6 +112,7 @@ def test_crash_at_any_statement_leaves_the_position_with_one_user(state, tmp_pat
     assert outcomes == {False, True}
 
 
+@pytest.mark.slow
 def test_release_finds_the_owners_position_after_a_rollback(state, released):
     before = position(state, None)
     position(state, ALICE)

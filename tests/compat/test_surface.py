@@ -41,6 +41,7 @@ def surface(current, tmp_path_factory):
     return set(result.stdout.splitlines())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", RELEASES)
 def test_public_surface_of_a_release_is_intact(version, surface):
     old = set((HERE / f"offered-{version}.txt").read_text().splitlines())

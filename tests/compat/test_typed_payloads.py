@@ -14,6 +14,7 @@ from tests.compat import typed_payloads, typed_programs
 from tests.compat.conftest import since
 
 
+@pytest.mark.slow
 @since("0.3.0")
 def test_payloads_keep_their_form_and_decode(released, tmp_path):
     command = [sys.executable, typed_payloads.__file__]
@@ -29,6 +30,7 @@ def results():
     return run_in_virtual_time(typed_programs.main())
 
 
+@pytest.mark.slow
 @since("0.3.0")
 def test_programs_send_what_they_sent_before(release, released, results, tmp_path):
     command = [sys.executable, typed_programs.__file__]
@@ -43,6 +45,7 @@ def test_programs_send_what_they_sent_before(release, released, results, tmp_pat
         assert {way: results[label][way] for way in accepted} == accepted, label
 
 
+@pytest.mark.slow
 def test_corrupted_values_are_rejected(results):
     assert [label for label in typed_programs.CORRUPTED if any(results[label].values())] == []
 

@@ -9,6 +9,8 @@ import pytest
 
 from tests.rigs.waiting import WAIT_S
 
+pytestmark = pytest.mark.slow
+
 # The first hook runs in the child before all of the library's, so it stands for a signal that is
 # sent just after the fork. Signals that are sent later wait for the child to say that it is ready.
 PRELUDE = """

@@ -35,6 +35,7 @@ def matches(universe, pattern):
     return frozenset(filter(compile_patterns([pattern]).find, UNIVERSES[universe][1]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("universe", UNIVERSES)
 @settings(max_examples=300, deadline=None, derandomize=True)
 @given(data=st.data())

@@ -51,6 +51,7 @@ def matches(pattern, text):
     return whole(pattern.split("."), text.split("."))
 
 
+@pytest.mark.slow
 @given(st.lists(st.text("ab*.", max_size=7), max_size=8), st.text("ab.*", max_size=7))
 @example(["**.a.**"], "a.a.a")
 @example(["*", "**"], "")

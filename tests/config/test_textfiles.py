@@ -21,7 +21,6 @@ from plumtree_quic.config.textfiles import (
     read_text,
 )
 from plumtree_quic.errors import ConfigError
-from tests.rigs.marks import rest_slow
 
 TEXT = '[node]\ncluster = "Zürich"\nlisten = ":7946"\n'
 
@@ -220,9 +219,10 @@ def test_long_flat_file_is_accepted():
     assert len(parse_toml(entry * 10_000, "policy")["deny_certificates"]["serials"]) == 10_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "filler"),
-    rest_slow([("", "a"), ("", "\r"), ("a = b", " "), ('a = "', '\\"'), ("", '"""\\')]),
+    [("", "a"), ("", "\r"), ("a = b", " "), ('a = "', '\\"'), ("", '"""\\')],
 )
 def test_long_invalid_line_does_not_hang(start, filler):
     """With backtracking, these inputs would exceed the test timeout."""

@@ -140,6 +140,7 @@ def test_kubelet_probes_match_the_nodes_probe_endpoints(variant):
         assert settings.http_probes == f":{ports[probe['port']]}"
 
 
+@pytest.mark.slow
 def test_every_workload_is_checked():
     directories = {each.parent.name for each in DIRECTORY.glob("*/kustomization.yaml")}
     assert directories == {*VARIANTS, "base", "common"}
@@ -313,6 +314,7 @@ def test_container_mounts_only_its_own_pods_secret():
         assert items == {f"{name}/{key}": key for key in ("tls.crt", "tls.key", "ca.crt")}
 
 
+@pytest.mark.slow
 def test_script_creates_a_secret_per_pod_and_keeps_existing_ones(tmp_path):
     program = tmp_path / "plumtree-quic"
     program.write_text(f'#!/bin/sh\nexec "{sys.executable}" -m plumtree_quic "$@"\n')

@@ -117,6 +117,7 @@ def test_every_upstream_metric_exists_or_is_listed_as_unsupported():
     assert {f"plumtree_{name}" for name in UPSTREAM_METRICS} - set(metrics()) == missing
 
 
+@pytest.mark.slow
 def test_quoted_health_reasons_exist():
     text = section("Health")
     quotes = [*first_column(text), *re.findall(r"^- `(.*?)`", text, re.MULTILINE)]

@@ -3,6 +3,7 @@
 import ast
 
 import attrs
+import pytest
 
 from plumtree_quic.security import audit, audit_file, audit_limits
 from tests.rigs.security_log import COMMON, FIELDS, PAGE, names, rows
@@ -37,6 +38,7 @@ def test_every_event_is_documented():
     assert FIELDS.keys() == audit.KINDS.keys()
 
 
+@pytest.mark.slow
 def test_documented_fields_are_those_in_the_source():
     in_source = set(attrs.fields_dict(audit._Outage))
     for folder in ("net", "driver", "node"):

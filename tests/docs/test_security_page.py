@@ -25,6 +25,7 @@ def test_every_attacker_in_the_threat_model_has_evidence():
     assert set(headings) <= set(sections)
 
 
+@pytest.mark.slow
 def test_every_marker_is_listed():
     """The generator would miss a marker on a method or in `pytestmark`."""
     marker = re.compile(r"""^[^"'\n]*\bmark\.threat\b""", re.MULTILINE)

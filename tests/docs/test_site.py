@@ -23,6 +23,7 @@ def load(name):
     return module
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["api", "evidence", "fields", "metrics"])
 def test_generated_page_is_up_to_date(name):
     generator = load(name)

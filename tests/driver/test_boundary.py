@@ -25,6 +25,7 @@ def is_driver(node):
     return ast.unparse(node).removesuffix("()").endswith("driver")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("package", ["node", "admin"])
 def test_package_uses_no_internals_of_the_driver(package):
     uses = {path: internals_in(path.read_text()) for path in (PACKAGE / package).rglob("*.py")}

@@ -21,6 +21,7 @@ GRAFT, IHAVE, GOSSIP = 0x10, 0x20, 0x30
 DATAGRAM = 0x70
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ON_BOTH)
 async def test_frame_kinds_use_separate_streams_and_probes_use_datagrams(
     pki,

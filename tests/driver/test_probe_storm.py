@@ -43,6 +43,7 @@ async def storm(node, target):
             await asyncio.sleep(0)
 
 
+@pytest.mark.slow
 @pytest.mark.threat("member")
 async def test_probe_flood_is_rate_limited_without_affecting_other_peers(pki):
     """A member floods a node with probes. The node answers 100 per second on that link, and still

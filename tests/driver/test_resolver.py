@@ -124,6 +124,7 @@ print("over")
 """
 
 
+@pytest.mark.slow
 def test_process_exits_cleanly_while_a_lookup_hangs(pki, tmp_path):
     cert, paths = pki.node("a"), []
     for name, pem in (("cert", cert.cert_pem), ("key", cert.key_pem), ("ca", pki.ca_pem)):

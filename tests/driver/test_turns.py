@@ -62,6 +62,7 @@ def test_deadline_set_between_requests_is_met():
     run_in_virtual_time(run())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("late_s", "is_overloaded"), [(0.002, False), (0.03, True)])
 def test_late_timer_marks_the_node_as_overloaded(late_s, is_overloaded):
     async def run():

@@ -20,6 +20,7 @@ def test_corpus_raises_nothing(target):
         TARGETS[target](data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", sweep(range(3), ci=[0]))
 @pytest.mark.parametrize("target", TARGETS)
 def test_mutated_corpus_raises_nothing(target, seed):
@@ -32,6 +33,7 @@ def test_mutated_corpus_raises_nothing(target, seed):
         TARGETS[target](bytes(data[:70_000]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", TARGETS)
 @given(data=st.binary(max_size=400))
 def test_random_bytes_raise_nothing(target, data):

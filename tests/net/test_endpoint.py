@@ -17,7 +17,6 @@ from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.net.udp import ReturnAddress
 from tests.net.accept.test_floods import EvilNode
 from tests.rigs import inside
-from tests.rigs.marks import rest_slow
 from tests.rigs.pki import Pki, utc
 from tests.rigs.virtual_net import PKI, START, Net, Node, credentials_of, direct
 
@@ -129,6 +128,7 @@ def test_acceptor_reports_a_conflict_if_the_dialer_skips_its_checks():
     assert event.fields["address"].startswith(evil.address[0])
 
 
+@pytest.mark.slow
 def test_rejection_flood_does_not_suppress_identity_conflict_events():
     net = Net()
     a = net.node("a")
@@ -172,17 +172,16 @@ def test_unanswered_dial_is_a_link_error_with_the_address():
 # --- bad networks ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "conditions",
-    rest_slow(
-        [
-            {"loss": 0.3, "burst": 3},
-            {"loss": 0.3},
-            {"corruption": 0.3},
-            {"latency_s": 0.75},
-            {"jitter_s": 0.2},
-        ]
-    ),
+    [
+        {"loss": 0.3, "burst": 3},
+        {"loss": 0.3},
+        {"corruption": 0.3},
+        {"latency_s": 0.75},
+        {"jitter_s": 0.2},
+    ],
     ids=str,
 )
 def test_dial_succeeds_within_five_attempts_on_a_bad_network(conditions):
@@ -371,6 +370,7 @@ def test_duplicate_link_takes_over_from_an_unwanted_link_and_then_closes_too():
     assert a.open_links() == b.open_links() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("as_datagrams", [False, True])
 def test_undecided_duplicate_link_holds_a_limited_number_of_bytes(monkeypatch, as_datagrams):
     monkeypatch.setattr("plumtree_quic.net.endpoint.MAX_HELD_BYTES", 3_000)
@@ -399,6 +399,7 @@ def test_undecided_duplicate_link_holds_a_limited_number_of_bytes(monkeypatch, a
 # --- redialing ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_failed_dials_back_off_with_full_jitter_up_to_a_minute():
     net = Net(5)
     a = net.node("a")
@@ -547,6 +548,7 @@ def test_links_per_address_are_limited_to_64():
     assert len(again.ups) == 1
 
 
+@pytest.mark.slow
 def test_outgoing_dials_do_not_count_toward_the_half_open_limit():
     net = Net()
     a, b = net.pair()
@@ -618,7 +620,8 @@ def test_random_datagrams_raise_nothing_and_leave_no_state():
     assert len(b.endpoint._links) == 1
 
 
-@pytest.mark.parametrize("count", rest_slow([10, 150]))
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [10, 150])
 def test_repeated_connects_leak_nothing(count):
     net = Net()
     a, b = net.pair()
@@ -708,6 +711,7 @@ def test_link_uses_the_return_address_after_migration_but_a_dial_does_not():
 # --- shutdown -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_close_closes_all_links_and_accepts_no_more():
     net = Net()
     b = net.node("b")
@@ -753,6 +757,7 @@ def test_send_on_a_closed_link_is_ignored():
     assert not a.send(b, direct(1))
 
 
+@pytest.mark.slow
 @pytest.mark.threat("member")
 def test_links_per_identity_are_bounded(monkeypatch):
     """A member dials repeatedly to fill the link table. It holds at most 32 links besides the one

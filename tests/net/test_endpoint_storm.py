@@ -117,6 +117,7 @@ def check_dials(node):
             assert endpoint.next_deadline() <= desired.dial_at
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", sweep([2, 1, 0], ci=[2]))
 def test_every_pair_has_one_link_and_nothing_leaks_after_a_storm(seed):
     storm = Storm(seed)

@@ -666,6 +666,7 @@ def test_frame_truncated_by_the_end_of_its_lane_is_not_delivered():
     assert b.of(FrameReceived) == []
 
 
+@pytest.mark.slow
 def test_hostile_frames_close_the_link_and_raise_nothing():
     net = Net()
     b = net.node("b")

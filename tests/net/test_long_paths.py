@@ -5,10 +5,9 @@ import pytest
 from plumtree_quic.messages.direct import Direct, DirectKind
 from plumtree_quic.messages.link import Lane
 from tests.net.test_replacement import Traffic, assert_one_link
-from tests.rigs.marks import rest_slow
 from tests.rigs.virtual_net import Net
 
-pytestmark = pytest.mark.aioquic
+pytestmark = [pytest.mark.slow, pytest.mark.aioquic]
 
 
 def assert_converges(net, a, b, dials):
@@ -25,7 +24,7 @@ def assert_converges(net, a, b, dials):
 
 
 @pytest.mark.parametrize("latency_s", [0.6, 0.7])
-@pytest.mark.parametrize("seed", rest_slow(range(3)))
+@pytest.mark.parametrize("seed", range(3))
 def test_simultaneous_dials_on_a_slow_path_lose_no_frame(seed, latency_s):
     # The RTT exceeds the one-second liveness timeout that applies on short paths.
     net = Net(seed, latency_s=latency_s, jitter_s=0.1)
@@ -42,7 +41,6 @@ def test_incumbent_without_an_rtt_sample_is_not_dropped():
         assert_converges(net, a, b, [(0.0, a), (net.rng.uniform(0.0, 0.02), a)])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("loss", "jitter_s", "least"),
     [(0.0, 0.0, 1_700_000), (0.01, 0.0, 900_000), (0.01, 0.003, 900_000)],

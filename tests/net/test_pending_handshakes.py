@@ -70,6 +70,7 @@ def test_peer_distrusted_during_the_handshake_is_closed_and_logged():
     assert b.link(a) is None
 
 
+@pytest.mark.slow
 def test_repeated_reloads_do_not_postpone_closing_an_untrusted_link():
     net = Net(1)
     other = Pki("test")

@@ -144,7 +144,8 @@ def test_simultaneous_dials_converge_under_packet_loss(seed):
         talk.check()
 
 
-@pytest.mark.parametrize("seed", rest_slow(range(4)))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
 def test_concurrent_dials_from_one_side_converge_on_both_ends(seed):
     net = Net(seed, jitter_s=0.03)
     a, b = net.pair()
@@ -328,7 +329,8 @@ def test_candidate_takes_over_when_the_active_link_closes():
 # --- replaces ---
 
 
-@pytest.mark.parametrize("seed", rest_slow(range(4)))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
 def test_replacement_under_load_delivers_exactly_once(seed):
     net = Net(seed, jitter_s=0.01)
     a, b = net.linked()

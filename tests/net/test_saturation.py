@@ -13,6 +13,8 @@ from plumtree_quic.net.lanes import ReceivingLanes
 from plumtree_quic.net.settings import NetSettings
 from tests.rigs.virtual_net import Net, direct
 
+pytestmark = pytest.mark.slow
+
 DATA_LANES = [lane for lane in Lane if lane is not Lane.CONTROL]
 MIN_SHARE = 0.1  # docs/wire.md
 STEP_S = 0.02

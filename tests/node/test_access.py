@@ -15,6 +15,8 @@ from tests.rigs.private import drop_keys, policy_text, read_rule, virtual
 from tests.rigs.site import ALLOW_ALL
 from tests.rigs.topology import allow_only
 
+pytestmark = pytest.mark.slow
+
 GOOD, NO_READ = policy_text("ab"), policy_text("a")
 NO_PUBLISH = GOOD + '[[deny]]\nidentities = ["/node/a"]\nmay = ["publish"]\ntopics = ["pay.eu"]\n'
 

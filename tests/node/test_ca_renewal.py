@@ -17,6 +17,8 @@ from tests.rigs.nodes import RecordingDelegate, collect, running
 from tests.rigs.pki import Pki, utc
 from tests.rigs.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def advance_clock(monkeypatch, module, seconds):
     class Later(datetime.datetime):

@@ -95,6 +95,7 @@ async def test_messages_create_no_tasks_or_timers(pki, monkeypatch):
         assert turns < 1_000
 
 
+@pytest.mark.slow
 async def test_turn_transmits_once_and_polls_each_active_link_once(pki, monkeypatch):
     calls, turn, sent = Counter(), [0], Counter()
     async with cluster(pki, "abcd") as nodes:

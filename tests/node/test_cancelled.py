@@ -10,7 +10,6 @@ import pytest
 
 from plumtree_quic import LinkError, LocalProtocolError, NodeClosed, PlumtreeConfig, StorageConfig
 from tests.rigs.cancelling import cancel_at
-from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import node
 from tests.rigs.relay import free_port
 from tests.rigs.waiting import SPARE_HOST
@@ -89,7 +88,8 @@ async def shutdown(host):
     return (await host.started()).shutdown()
 
 
-@pytest.mark.parametrize("call", rest_slow([start, shutdown, join, leave], quick=2))
+@pytest.mark.slow
+@pytest.mark.parametrize("call", [start, shutdown, join, leave])
 async def test_call_cancelled_at_any_await_leaks_nothing(host, call):
     await (await host.started()).shutdown()  # Warm up: some threads and files are permanent.
     before = resources(host.folder)

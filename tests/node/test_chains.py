@@ -14,6 +14,8 @@ from tests.rigs.nodes import collect, running
 from tests.rigs.pki import Pki, crl, make_key, utc
 from tests.rigs.waiting import WAIT_S, until
 
+pytestmark = pytest.mark.slow
+
 # No test lasts this long. Instead, `outlive_old_ca` advances the clocks that signatures use.
 SHORT_LIFE_S = 3_600
 

@@ -8,12 +8,16 @@ import contextlib
 import itertools
 import time
 
+import pytest
+
 from plumtree_quic import PlumtreeConfig
 from plumtree_quic.driver.clocks import Clocks
 from plumtree_quic.driver.driver import Driver, Machine, make_driver
 from tests.rigs import virtual_time
 from tests.rigs.memory_network import Network
 from tests.rigs.nodes import node
+
+pytestmark = pytest.mark.slow
 
 OFFSET_S = 3 * 86_400
 

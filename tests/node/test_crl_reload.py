@@ -22,11 +22,12 @@ from plumtree_quic import (
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.pki.issuers import Signature
 from tests.rigs import inside
-from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import RecordingDelegate, running
 from tests.rigs.pki import Cert, crl
 from tests.rigs.site import Site, peer_names
 from tests.rigs.waiting import WAIT_S, until
+
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)
@@ -81,8 +82,8 @@ async def test_node_started_with_a_revoked_certificate_cannot_broadcast(tmp_path
 
 
 @pytest.mark.threat("revocation")
-@pytest.mark.parametrize("on_stale", rest_slow(["open", "closed"]))
-@pytest.mark.parametrize("damage", rest_slow(["truncated", "missing"]))
+@pytest.mark.parametrize("on_stale", ["open", "closed"])
+@pytest.mark.parametrize("damage", ["truncated", "missing"])
 async def test_corrupt_or_missing_crl_keeps_the_previous_revocations(
     tmp_path, monkeypatch, on_stale, damage
 ):
@@ -134,7 +135,6 @@ async def test_stale_crl_is_reported_and_closes_all_links_in_closed_mode(tmp_pat
 
 
 @pytest.mark.threat("revocation")
-@pytest.mark.slow
 async def test_crl_becomes_stale_without_a_file_change(tmp_path):
     """A CRL becomes stale while nodes run with `crl_on_stale="closed"`. They log `crl.unusable` and
     close their links.

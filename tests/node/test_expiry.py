@@ -183,6 +183,7 @@ def test_health_metrics_and_config_check_agree(
     assert ("expires in" if left > 0 else "stale since") in finding["said"]
 
 
+@pytest.mark.slow
 async def test_short_lived_crl_hides_no_other_and_renewal_clears_the_warning(load, tmp_path):
     own = lasting(HOUR / 2, HOUR / 2)
     config = load(own, lasting(365, HOUR * 0.9, ca=OTHER.ca), anchors=(PKI, OTHER), mode="closed")

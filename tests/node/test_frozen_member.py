@@ -79,6 +79,7 @@ async def test_frozen_writer_delays_no_map_change_and_a_new_copy_by_one_timeout(
         assert late.get("banner") == b"sale"
 
 
+@pytest.mark.slow
 @virtual
 async def test_frozen_replica_delays_its_keeper_by_one_timeout_and_no_other_group():
     async with cluster(1) as net, net.node("web", store=MemoryStore()) as web:

@@ -11,6 +11,8 @@ from tests.rigs import inside
 from tests.rigs.marks import sweep
 from tests.rigs.private import virtual
 
+pytestmark = pytest.mark.slow
+
 
 @contextlib.asynccontextmanager
 async def repeating(action, interval_s):

@@ -40,6 +40,7 @@ def listen():
 # --- ports --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_four_workers_with_the_same_settings_form_a_cluster(pki, listen):
     workers = [worker(pki, listen, seeds=[listen]) for _ in range(4)]
     async with workers[0], workers[1], workers[2], workers[3]:

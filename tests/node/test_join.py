@@ -226,6 +226,7 @@ async def test_from_env_joins_the_configured_seeds_with_join_true(pki, tmp_path)
 # --- logging --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_silent_seeds_are_logged_once_with_the_reason(pki, silent, monkeypatch, caplog):
     monkeypatch.setattr("plumtree_quic.node.join.UNRESPONSIVE_SEEDS_WARNING_S", math.inf)
     monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.1)
@@ -325,7 +326,8 @@ async def test_first_of_several_seeds_joins_before_the_others_start(pki, silent,
             await a.join([silent], timeout=0.5)
 
 
-@pytest.mark.parametrize("seed", rest_slow(range(4)))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
 def test_concurrent_joiners_receive_no_earlier_messages(seed):
     """A joiner's first neighbors may all be joiners too, with no history to set a baseline."""
 

@@ -6,13 +6,14 @@ import pytest
 
 from plumtree_quic import MemberState
 from tests.rigs import inside
-from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import behind_relay, cluster, joined, node, running
 from tests.rigs.relay import Faults, Relay
 from tests.rigs.waiting import until
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.parametrize("names", rest_slow(["abc", "ab"]))
+
+@pytest.mark.parametrize("names", ["abc", "ab"])
 async def test_messages_accepted_during_a_partition_survive_leave(pki, names):
     async with (
         Relay(seed=1) as relay,
@@ -38,7 +39,6 @@ async def test_messages_accepted_during_a_partition_survive_leave(pki, names):
         await until(lambda: all(each.pending == accepted for each in subscriptions))
 
 
-@pytest.mark.slow
 async def test_messages_queued_on_a_broken_link_survive_leave(pki):
     async with Relay(seed=1) as relay, running(*behind_relay(relay, pki, "ab")) as (sender, other):
         subscription = other.subscribe()
@@ -60,7 +60,6 @@ async def test_messages_queued_on_a_broken_link_survive_leave(pki):
         await until(lambda: subscription.pending == 201)
 
 
-@pytest.mark.slow
 async def test_more_messages_than_fit_in_one_coverage_query_survive_leave(pki):
     async with Relay(seed=1) as relay, running(*behind_relay(relay, pki, "ab")) as (sender, other):
         subscription = other.subscribe()

@@ -95,6 +95,7 @@ async def test_wall_clock_step_suspects_no_member_and_keeps_links(pki, step_s):
         assert a.stats()["swim_accusations_made"] == 0
 
 
+@pytest.mark.slow
 async def test_all_links_are_redialed_after_a_long_suspend(pki):
     async with cluster(pki, "abc") as (a, b, c):
         driver = inside.driver(a)

@@ -1,5 +1,7 @@
 """A process above `max_instances` logs why it is rejected."""
 
+import pytest
+
 from plumtree_quic import PlumtreeConfig
 from tests.rigs.nodes import joined, node
 from tests.rigs.waiting import until
@@ -7,6 +9,7 @@ from tests.rigs.waiting import until
 ONE = PlumtreeConfig.lan(max_instances=1)
 
 
+@pytest.mark.slow
 async def test_instance_above_the_limit_logs_why_and_joins_once_one_leaves(pki, caplog):
     async with node(pki, "web", ONE) as web, node(pki, "api", ONE, instance="a") as first:
         await joined(web, first)

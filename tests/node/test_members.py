@@ -27,6 +27,7 @@ def test_repeated_crashes_do_not_slow_down_failure_detection():
     run_in_virtual_time(crash_repeatedly())
 
 
+@pytest.mark.slow
 def test_member_declared_dead_becomes_left_once_its_leave_arrives():
     async def leave_during_a_partition():
         async with testing.cluster(4) as net:

@@ -24,7 +24,6 @@ from plumtree_quic.config.addresses import parse_address
 from plumtree_quic.ids import member_key
 from plumtree_quic.proto.effects import MemberFailed, MemberJoined
 from tests.rigs import inside
-from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import RecordingDelegate, cluster, collect, node, quic
 from tests.rigs.pki import Pki
 from tests.rigs.private import virtual
@@ -45,7 +44,8 @@ async def test_broadcast_arrives_with_its_origin_and_id(pki):
         assert message.hops == 1
 
 
-@pytest.mark.parametrize("preset", rest_slow(["lan", "wan", "large_cluster"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("preset", ["lan", "wan", "large_cluster"])
 async def test_first_broadcast_after_join_reaches_all_nodes(pki, preset):
     config = getattr(PlumtreeConfig, preset)()
     async with cluster(pki, "abcd", config) as nodes:
@@ -279,6 +279,7 @@ async def test_restarted_member_receives_messages(pki):
                 assert message.payload == b"again"
 
 
+@pytest.mark.slow
 @one_engine
 async def test_wan_preset_compresses(pki):
     async with cluster(pki, "ab", PlumtreeConfig.wan()) as (a, b), b.subscribe() as messages:
@@ -348,6 +349,7 @@ async def test_unsettled_lists_what_is_pending_until_convergence(pki, silent):
         await asyncio.gather(a.shutdown(), b.shutdown())  # `leave` would wait for acks
 
 
+@pytest.mark.slow
 @one_engine
 @virtual
 async def test_losing_half_of_the_cluster_degrades_health_until_it_returns(pki, caplog):
@@ -377,6 +379,7 @@ async def test_losing_half_of_the_cluster_degrades_health_until_it_returns(pki, 
         await until(lambda: "members.returned" in events())
 
 
+@pytest.mark.slow
 @one_engine
 async def test_members_that_leave_do_not_count_as_lost(pki):
     async with cluster(pki, "abcd") as (a, b, c, d):

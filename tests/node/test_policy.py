@@ -11,10 +11,11 @@ from plumtree_quic.messages.broadcast import Gossip, Graft, GraftEntry
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.signatures import SignatureKind
 from tests.rigs import inside
-from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import collect, running
 from tests.rigs.site import ALLOW_ALL, Site, peer_names
 from tests.rigs.waiting import until
+
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)
@@ -108,7 +109,7 @@ def test_missing_policy_file_is_named_at_construction(tmp_path):
 
 
 @pytest.mark.threat("policy")
-@pytest.mark.parametrize("sign", rest_slow(["all", "off"]))
+@pytest.mark.parametrize("sign", ["all", "off"])
 @pytest.mark.parametrize(
     "rule",
     [
@@ -263,7 +264,7 @@ async def test_node_that_may_not_relay_forwards_nothing_but_still_publishes(tmp_
 
 
 @pytest.mark.threat("revocation")
-@pytest.mark.parametrize("how", rest_slow(["crl", "certificate", "identity"], quick=2))
+@pytest.mark.parametrize("how", ["crl", "certificate", "identity"])
 async def test_revoked_certificate_loses_its_links_and_gets_no_new_ones(tmp_path, monkeypatch, how):
     """A running member is revoked by a CRL or a deny list. It loses its links, and its new
     handshakes are rejected.

@@ -77,6 +77,7 @@ def test_ready_returns_if_the_seed_fails_during_the_sync(fault):
     run_in_virtual_time(join())
 
 
+@pytest.mark.slow
 def test_members_stay_ready_while_others_join():
     async def join():
         async with testing.cluster(2) as net:

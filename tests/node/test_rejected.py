@@ -59,6 +59,7 @@ async def test_node_rejected_by_its_seed_is_degraded_with_the_reason(pki, caplog
     ]
 
 
+@pytest.mark.slow
 async def test_security_log_has_the_address_of_a_node_from_another_cluster(pki):
     watch = RecordingDelegate()
     async with node(pki, "a", delegate=watch) as a, foreign_node(pki, pki, "cluster") as b:

@@ -12,6 +12,8 @@ from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.private import virtual
 
+pytestmark = pytest.mark.slow
+
 DETECTED_S = 100.0
 
 

@@ -10,6 +10,8 @@ from tests.rigs.nodes import running
 from tests.rigs.private import virtual
 from tests.rigs.site import ALLOW_ALL, Site
 
+pytestmark = pytest.mark.slow
+
 DETECTED_S = 70.0
 
 

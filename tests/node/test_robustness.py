@@ -20,12 +20,11 @@ from plumtree_quic.proto import core
 from plumtree_quic.proto.effects import Connect, Deliver, Disconnect, Shed, Strike
 from tests.rigs import inside
 from tests.rigs.byzantine import build_malformed
-from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import RecordingDelegate, cluster, collect, joined, node, quic, silent_address
 from tests.rigs.private import virtual
 from tests.rigs.waiting import SPARE_HOST, WAIT_S, until
 
-pytestmark = pytest.mark.usefixtures("quiet_log")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_log")]
 
 
 @pytest.fixture
@@ -518,7 +517,7 @@ async def test_own_current_record_in_a_hello_is_no_conflict(pki):
         assert inside.signer(a).epoch == record.epoch
 
 
-@pytest.mark.parametrize("instance", rest_slow([None, "one"]))
+@pytest.mark.parametrize("instance", [None, "one"])
 async def test_node_with_a_clock_set_back_advances_and_saves_its_epoch(
     pki, tmp_path, monkeypatch, instance
 ):
@@ -621,7 +620,6 @@ async def test_nothing_is_delivered_after_shutdown(pki):
         assert driver.counters.errors == 0
 
 
-@pytest.mark.slow
 async def test_peer_churn_leaks_no_task_timer_or_descriptor(pki):
     loop = asyncio.get_running_loop()
 

@@ -16,7 +16,6 @@ from plumtree_quic import (
     QuicConfig,
 )
 from tests.rigs import inside
-from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import RecordingDelegate, running
 from tests.rigs.pki import SERVER, Pki
 from tests.rigs.waiting import until
@@ -128,6 +127,7 @@ class Traffic:
             assert len(received) == len(set(received)), "delivered twice"
 
 
+@pytest.mark.slow
 @pytest.mark.threat("rotation")
 async def test_new_certificate_replaces_links_without_losing_a_message(
     tmp_path,
@@ -174,6 +174,7 @@ async def test_replicas_renew_at_different_times_without_losing_a_message(
         assert watch.of("signature.refused") == []
 
 
+@pytest.mark.slow
 @pytest.mark.threat("rotation")
 async def test_ca_rotation_with_overlapping_bundles_loses_no_message(tmp_path):
     """The CA is rotated in three steps under load. No broadcast is lost, and no member is declared
@@ -199,6 +200,7 @@ async def test_ca_rotation_with_overlapping_bundles_loses_no_message(tmp_path):
         assert watch.of("signature.refused") == []
 
 
+@pytest.mark.slow
 @pytest.mark.threat("rotation")
 async def test_peer_with_an_untrusted_ca_is_disconnected_until_it_renews(tmp_path, monkeypatch):
     """A member's CA is no longer trusted. Its links close after 10 s, and it reconnects once it has
@@ -230,23 +232,21 @@ async def test_peer_with_an_untrusted_ca_is_disconnected_until_it_renews(tmp_pat
         await until(lambda: len(a.peers()) == len(b.peers()) == 2)
 
 
+@pytest.mark.slow
 @pytest.mark.threat("rotation")
 @one_engine
 @pytest.mark.parametrize(
     "defect",
-    rest_slow(
-        [
-            "mismatched key",
-            "another node",
-            "expired",
-            "foreign CA",
-            "missing usage",
-            "long chain",
-            "not PEM",
-            "missing key",
-        ],
-        quick=2,
-    ),
+    [
+        "mismatched key",
+        "another node",
+        "expired",
+        "foreign CA",
+        "missing usage",
+        "long chain",
+        "not PEM",
+        "missing key",
+    ],
 )
 async def test_bad_new_credentials_are_rejected_and_reported_once(tmp_path, defect):
     """A renewed certificate or key is invalid. The node keeps its previous credentials and its
@@ -382,6 +382,7 @@ async def test_link_never_outlives_the_earlier_of_its_two_certificates(tmp_path)
         assert states[a.id] is not MemberState.LEFT
 
 
+@pytest.mark.slow
 async def test_wall_clock_jump_is_reported_and_triggers_revalidation(tmp_path, monkeypatch):
     site = Site(tmp_path, "a", "b")
     async with running(*site.nodes()) as (a, b):

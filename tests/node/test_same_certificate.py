@@ -105,6 +105,7 @@ async def test_one_of_two_nodes_that_dial_each_other_survives(pki):
     await second.shutdown()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "hint"),
     [
@@ -153,6 +154,7 @@ async def test_wait_closed_can_be_cancelled_and_normally_returns_none(pki):
     assert await never_started.wait_closed() is None
 
 
+@pytest.mark.slow
 async def test_instance_stops_if_another_process_signs_its_leave(pki, caplog):
     """The signer is a key thief or a misconfigured sibling. Peers consider the instance gone."""
     cert = pki.node("api")

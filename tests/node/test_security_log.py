@@ -26,6 +26,8 @@ from tests.rigs.pki import Pki, crl, utc
 from tests.rigs.site import ALLOW_ALL
 from tests.rigs.waiting import WAIT_S, until
 
+pytestmark = pytest.mark.slow
+
 DENY_JOIN = '[[deny]]\nidentities = ["/node/b"]\nmay = ["join"]\n'
 DENY_CERTIFICATE = '[deny_certificates]\nidentities = ["spiffe://test/node/b"]\n'
 # The reason, and a part of the cause.

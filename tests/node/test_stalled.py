@@ -11,7 +11,6 @@ from plumtree_quic import HealthStatus, PlumtreeConfig, SqliteStore, TimedOut, t
 from plumtree_quic.observe import health
 from plumtree_quic.store.sqlite_writer import SqliteWriter
 from plumtree_quic.testing import run_in_virtual_time
-from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import node
 from tests.rigs.waiting import until
 
@@ -32,9 +31,8 @@ async def time_out(publisher, payload, times, timeout=0.5):
         await asyncio.sleep(0.01)
 
 
-@pytest.mark.parametrize(
-    ("size", "recovery"), rest_slow([(30_000, "idle"), (3_000_000, "success")])
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("size", "recovery"), [(30_000, "idle"), (3_000_000, "success")])
 def test_health_names_the_slow_member_while_broadcasts_time_out(size, recovery):
     async def publish():
         config = PlumtreeConfig(max_message_size=4 << 20, message_cache_ttl=120.0)

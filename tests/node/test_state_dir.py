@@ -191,6 +191,7 @@ def test_peers_and_addresses_are_bounded_on_write_and_read(state, tmp_path):
     assert state.read_peers() == [peer("a", *addresses[:MAX_ADDRESSES])]
 
 
+@pytest.mark.slow
 def test_largest_written_file_is_within_the_read_limit(state, tmp_path):
     addresses = [f"{number}{'x' * 255}:7946" for number in range(MAX_ADDRESSES)]
     many = [peer(f"{number:04}{'y' * 100}", *addresses) for number in range(MAX_PEERS)]
@@ -311,6 +312,7 @@ async def test_node_starts_with_a_corrupt_file_and_replaces_it(pki, tmp_path, co
     assert saved_peers(tmp_path) == ["a"]
 
 
+@pytest.mark.slow
 async def test_empty_peer_list_does_not_overwrite_saved_peers(pki, tmp_path, silent):
     StateDir(tmp_path, "test", "default").write_peers([peer("gone", silent)])
     async with node(pki, "b", state_dir=tmp_path) as b:

@@ -8,6 +8,7 @@ from tests.rigs.nodes import collect, running
 from tests.rigs.pki import Pki
 
 
+@pytest.mark.slow
 @one_engine
 @pytest.mark.parametrize("change", ["revocation", "new root"])
 @pytest.mark.parametrize("kind", ["sqlite", "memory"])

@@ -69,6 +69,7 @@ async def test_delivery_error_does_not_block_the_rest_of_a_commit(pki, tmp_path,
         assert failed
 
 
+@pytest.mark.slow
 async def test_lookup_is_retried_if_its_thread_could_not_start(pki, monkeypatch):
     monkeypatch.setattr("plumtree_quic.driver.dialer.LOOKUP_RETRY_S", 0.05)
     port = free_port("127.0.0.1")

@@ -17,6 +17,8 @@ from tests.rigs.tracing import SAMPLED, UNSAMPLED, Traced
 from tests.rigs.waiting import until
 from tests.rigs.wire_examples import ALPHA, BETA, KEY_B
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def traced():

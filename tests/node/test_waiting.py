@@ -22,6 +22,8 @@ from tests.rigs.durable import Shop
 from tests.rigs.private import drop_keys, virtual
 from tests.rigs.workers import Worker, publish, start
 
+pytestmark = pytest.mark.slow
+
 TOPICS = ["orders", "pay.*"]
 # Long enough for every poll to reach its longest interval.
 SETTLE_S = 8

@@ -25,6 +25,7 @@ def audit(path=None, at_ms=1_790_000_000_000):
     return AuditLog(path, lambda: at_ms)
 
 
+@pytest.mark.slow
 def test_kinds_table_matches_the_events_that_the_code_emits():
     text = "\n".join(path.read_text() for path in SOURCE.rglob("*.py") if path.name != "audit.py")
     emit_call = r'(?:security_event|SecurityEvent|_log_event|_report)\(\s*"([a-z_]+\.[a-z_.]+)"'
@@ -154,6 +155,7 @@ def test_hours_of_repeats_leave_budget_for_a_new_source():
     assert all(log.record(REJECTED, {"address": address(100 + n)}, now) for n in range(100))
 
 
+@pytest.mark.slow
 @pytest.mark.threat("unauthenticated")
 def test_flood_from_many_addresses_is_bounded_counted_and_hides_no_member():
     """Thousands of addresses flood the security log. Its memory and growth are bounded, every event

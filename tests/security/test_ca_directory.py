@@ -108,6 +108,7 @@ def run_with_fault(operation, directory, fault, step):
     return next(calls) > step, succeeded
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["error", "interrupt", "kill"])
 @pytest.mark.parametrize("operation", OPERATIONS)
 def test_fault_at_any_step_changes_all_files_or_none(ca, tmp_path, monkeypatch, operation, fault):
@@ -137,6 +138,7 @@ def test_fault_at_any_step_changes_all_files_or_none(ca, tmp_path, monkeypatch, 
     assert step > 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["error", "interrupt"])
 @pytest.mark.parametrize("operation", ["issue", "renew"])
 def test_fault_without_links_rolls_back(ca, tmp_path, monkeypatch, operation, fault):
@@ -166,6 +168,7 @@ def test_stale_lock_without_flock_is_named(ca, monkeypatch):
         ca.revoke("a")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("missing", ["none", *LIMITED_CALLS, "all"])
 def test_concurrent_commands_share_one_ca_and_lose_no_revocation(tmp_path, monkeypatch, missing):
     disable(monkeypatch, *(call for call in LIMITED_CALLS if missing in (call, "all")))

@@ -333,6 +333,7 @@ def test_hostile_topic_does_not_cause_exponential_matching(pattern, topic):
     assert parsed.may_publish(node("/node/a"), [topic])
 
 
+@pytest.mark.slow
 def test_patterns_agree_with_an_equivalent_regular_expression():
     rng = random.Random(7)
 

@@ -126,6 +126,7 @@ def test_node_logs_the_warnings_of_a_policy_object(pki, caplog):
     assert caplog.text.count("for all handlers") == 1
 
 
+@pytest.mark.slow
 async def test_node_warns_at_startup_and_when_the_file_changes(tmp_path, caplog):
     site = Site(tmp_path, "a")
     site.policy.write_text(BASE + MIXED)

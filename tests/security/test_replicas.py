@@ -9,10 +9,11 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from plumtree_quic import PlumtreeConfig
 from tests.rigs import inside
-from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import RecordingDelegate, collect, node, running
 from tests.rigs.site import ALLOW_ALL
 from tests.rigs.waiting import until
+
+pytestmark = pytest.mark.slow
 
 KEY_TYPES = ("p256", "p384", "p521", "ed25519")
 
@@ -72,7 +73,7 @@ def instance(_cert, name):
     return f'identities = ["{name}"]'
 
 
-@pytest.mark.parametrize("deny_entry", rest_slow([serial, certificate, key, instance]))
+@pytest.mark.parametrize("deny_entry", [serial, certificate, key, instance])
 async def test_deny_entry_disconnects_only_the_matching_replica(pki, tmp_path, deny_entry):
     shop = Shop(pki, tmp_path)
     async with running(shop.other, *shop.api) as nodes:

@@ -31,7 +31,6 @@ from plumtree_quic.errors import quote, redact
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.testing import cluster
-from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import node, quic
 
 SECRET = "s3cr3t"
@@ -300,6 +299,7 @@ async def test_async_api_errors_hide_header_values_and_payloads(pki):
             assert_clean(caught.value)
 
 
+@pytest.mark.slow
 def test_blocking_api_errors_hide_header_values_and_payloads():
     client = Client(".", timeout=0)
     with cluster(1) as net:
@@ -379,9 +379,8 @@ def test_url_with_credentials_still_shows_its_host():
     assert message.endswith("use just localhost:5672")
 
 
-@pytest.mark.parametrize(
-    "filler", rest_slow(["://", "a:", "?", "token", 'token="', "MI", "-----END "])
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("filler", ["://", "a:", "?", "token", 'token="', "MI", "-----END "])
 def test_redaction_does_not_backtrack(filler):
     """With quadratic cost, these inputs would exceed the test timeout."""
     for start in ("", "a://", "-----BEGIN "):

@@ -265,6 +265,7 @@ def test_every_flipped_byte_of_an_encoded_bundle_is_rejected(one):
         assert not is_good(one, bundle, SignatureKind.BUNDLE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("build", [record_of, update_of])
 def test_every_flipped_byte_of_a_record_or_update_is_rejected(build):
     one = IDENTITIES["ed25519"]

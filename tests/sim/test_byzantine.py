@@ -29,6 +29,8 @@ from tests.rigs.byzantine import (
     withhold,
 )
 
+pytestmark = pytest.mark.slow
+
 ALIVE, SUSPECT, DEAD, LEFT = (
     MemberState.ALIVE, MemberState.SUSPECT, MemberState.DEAD, MemberState.LEFT
 )  # fmt: skip
@@ -396,7 +398,6 @@ def test_withheld_bundle_costs_one_graft_timeout_per_attempt(attacked):
 
 
 @pytest.mark.threat("member")
-@pytest.mark.slow
 def test_deliberately_slow_parent_cannot_stretch_the_graft_delay():
     """A relay slows down gradually, so that its children adapt to the delay. Delivery still takes
     less than 1.5 times `graft_timeout`.
@@ -455,7 +456,6 @@ def test_false_join_baseline_cannot_hide_later_messages(attacked):
 
 @pytest.mark.threat("member")
 @pytest.mark.parametrize("reply", [ignore_grafts, reply_busy, reply_gone])
-@pytest.mark.slow
 def test_false_digest_claims_cause_few_grafts_and_hide_nothing(reply):
     """A member claims every possible message in each anti-entropy round and serves none. Its peers
     back off, and all messages arrive.

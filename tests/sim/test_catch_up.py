@@ -9,6 +9,8 @@ from plumtree_quic.proto.broadcast.sync import pull
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import NetworkConditions
 
+pytestmark = pytest.mark.slow
+
 LAN = PlumtreeConfig.lan()
 WAN = PlumtreeConfig.wan(compression=LAN.compression)
 LARGE_CLUSTER = PlumtreeConfig.large_cluster(compression=LAN.compression)

@@ -14,10 +14,10 @@ from plumtree_quic.sim.disks import Disk
 from plumtree_quic.sim.faults import Fault, FaultSchedule
 from plumtree_quic.sim.scenarios.chaos import ConsumerLogs, run_chaos
 from plumtree_quic.store.contract import Recovered
-from tests.rigs.marks import rest_slow
 
 
-@pytest.mark.parametrize("seed", rest_slow([1, 3]))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, 3])
 def test_chaos_delivers_every_accepted_message_once_and_in_order(seed):
     outcome = run_chaos(seed)
     assert outcome.violation == "", outcome.replay
@@ -42,6 +42,7 @@ def durable_cluster(nodes=3, **config):
     return cluster, logs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "counter"),
     [("flood", "peers_cut"), ("debt", "peers_cut"), ("busy_disk", "store_full")],
@@ -56,6 +57,7 @@ def test_chaos_faults_trigger_node_limits(kind, counter):
     assert cluster.run(120.0, lambda: not logs.missing())
 
 
+@pytest.mark.slow
 def test_durable_message_is_delivered_after_its_origin_restarts():
     cluster, logs = durable_cluster()
     cluster.partition(["n000"])
@@ -70,6 +72,7 @@ def test_durable_message_is_delivered_after_its_origin_restarts():
     assert cluster.run(30.0, lambda: not logs.missing())
 
 
+@pytest.mark.slow
 def test_uncommitted_message_is_not_accepted_if_its_origin_crashes():
     cluster, logs = durable_cluster()
     cluster.hosts["n000"].publish(b"x")
@@ -81,6 +84,7 @@ def test_uncommitted_message_is_not_accepted_if_its_origin_crashes():
     assert logs.missing() == []
 
 
+@pytest.mark.slow
 def test_node_offline_beyond_the_cache_ttl_catches_up_from_stores():
     cluster, logs = durable_cluster(message_cache_ttl=1.0)
     cluster.crash("n002")
@@ -93,6 +97,7 @@ def test_node_offline_beyond_the_cache_ttl_catches_up_from_stores():
     assert cluster.run(30.0, lambda: not logs.missing())
 
 
+@pytest.mark.slow
 def test_messages_from_many_epochs_of_one_origin_are_all_delivered():
     cluster, logs = durable_cluster()
     cluster.crash("n002")

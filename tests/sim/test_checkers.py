@@ -16,7 +16,6 @@ from plumtree_quic.sim.faults import LAN_CONDITIONS, FaultSchedule, NetworkFault
 from plumtree_quic.sim.journal import Violation
 from plumtree_quic.sim.scenarios import randomized
 from plumtree_quic.wire import build_bundle
-from tests.rigs.marks import rest_slow
 
 
 def cluster_of(size, seed=1):
@@ -155,7 +154,8 @@ def test_report_counts_redundant_copies_and_hops():
 
 
 # The cheapest of the first 25 seeds.
-@pytest.mark.parametrize("seed", rest_slow([6, 10, 16, 1, 7, 11], quick=3))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [6, 10, 16, 1, 7, 11])
 def test_randomized_run_holds_all_invariants_and_converges(seed):
     outcome = randomized.run_randomized(seed)
     assert not outcome.violation, f"{outcome.violation}\n{outcome.options}\n{outcome.replay}"
@@ -195,6 +195,7 @@ def test_fault_schedule_is_deterministic_and_crashes_at_most_a_third():
     assert kinds == {*get_args(NodeFaultKind), *get_args(NetworkFaultKind)}
 
 
+@pytest.mark.slow
 def test_heal_network_restores_conditions_and_ends_partitions():
     cluster = Cluster(conditions=attrs.evolve(LAN_CONDITIONS, loss=0.5))
     cluster.partition(("a",), ("b",))

@@ -12,11 +12,12 @@ from plumtree_quic.proto.effects import MemberFailed, MemberJoined, MemberSuspec
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import WAN_CONDITIONS
 from plumtree_quic.sim.network import LinkEnd
-from tests.rigs.marks import rest_slow
+
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("preset", ["lan", "wan", "large_cluster"])
-@pytest.mark.parametrize("size", rest_slow([2, 8, 18], quick=2))
+@pytest.mark.parametrize("size", [2, 8, 18])
 def test_first_broadcast_after_joining_reaches_all_members(preset, size):
     config = getattr(PlumtreeConfig, preset)()
     cluster = Cluster(config=config, conditions=WAN_CONDITIONS, seed=size)
@@ -27,7 +28,7 @@ def test_first_broadcast_after_joining_reaches_all_members(preset, size):
     assert cluster.report().expected == size - 1
 
 
-@pytest.mark.parametrize("fanout", rest_slow([2, 3]))
+@pytest.mark.parametrize("fanout", [2, 3])
 def test_first_broadcast_on_rings_is_pushed_on_eager_fanout_links(fanout):
     cluster = Cluster(config=PlumtreeConfig(eager_fanout=fanout), seed=fanout)
     hosts = cluster.start_converged(30)
@@ -53,7 +54,7 @@ def test_crashed_node_is_suspected_within_4_s_and_declared_failed():
     assert cluster.views_agree()
 
 
-@pytest.mark.parametrize("pause_s", rest_slow([0.5, 20.0]))
+@pytest.mark.parametrize("pause_s", [0.5, 20.0])
 def test_crashed_node_rejoins_with_the_same_id_and_a_higher_epoch(pause_s):
     cluster = Cluster(seed=14)
     cluster.start_joined(8)
@@ -107,7 +108,6 @@ def test_graceful_leave_causes_no_loss_and_no_suspicion():
     assert not kinds & {MemberSuspected, MemberFailed}
 
 
-@pytest.mark.slow
 def test_mid_stream_joiner_receives_everything_after_its_first_link():
     cluster = Cluster(seed=12)
     hosts = cluster.start_joined(12)
@@ -121,7 +121,6 @@ def test_mid_stream_joiner_receives_everything_after_its_first_link():
     assert len(late.run.delivered) >= 70
 
 
-@pytest.mark.slow
 def test_lazy_link_usually_carries_ihaves_in_one_direction(monkeypatch):
     cluster = Cluster(config=PlumtreeConfig.lan(), seed=4)
     hosts = cluster.start_converged(30)
@@ -154,7 +153,6 @@ def test_simultaneous_dials_leave_one_link_per_pair():
             assert cluster.hosts[peer.name].links[host.id] is end.other
 
 
-@pytest.mark.slow
 def test_trace_does_not_depend_on_the_hash_seed():
     outputs = {
         subprocess.run(

@@ -13,7 +13,6 @@ from plumtree_quic.sim.faults import LAN_CONDITIONS
 from plumtree_quic.sim.journal import quantile
 from plumtree_quic.sim.scenarios import detection
 from tests.rigs import inside
-from tests.rigs.marks import rest_slow
 
 
 @pytest.mark.slow
@@ -103,7 +102,8 @@ def test_every_link_shows_activity_within_three_probe_intervals():
     assert 1.0 < longest <= 3 * config.probe_interval
 
 
-@pytest.mark.parametrize("kind", rest_slow(detection.BAD_PATHS))
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", detection.BAD_PATHS)
 def test_member_unreachable_from_only_some_peers_is_not_suspected(kind):
     result = detection.bad_paths(3, kind)
     assert result.failed_healthy == result.failed_degraded == 0
@@ -118,6 +118,7 @@ def test_member_unreachable_from_only_some_peers_is_not_suspected(kind):
         assert result.refutations > 0
 
 
+@pytest.mark.slow
 def test_crash_is_detected_in_time_after_repeated_refutations():
     cluster = Cluster(seed=9)
     one, *others = cluster.start_converged(5)

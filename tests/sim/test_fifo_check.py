@@ -9,7 +9,6 @@ from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import NetworkConditions
 from plumtree_quic.sim.fifo_check import GAP_TIMEOUT_S, FifoChecker
 from plumtree_quic.sim.journal import Violation
-from tests.rigs.marks import rest_slow
 
 # Loses 20% of packets, and reorders frames across lanes and repairs.
 LOSSY = NetworkConditions(
@@ -34,8 +33,9 @@ def publish(cluster, hosts, count=90):
         cluster.run(0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.threat("on-path")
-@pytest.mark.parametrize("seed", rest_slow(range(2)))
+@pytest.mark.parametrize("seed", range(2))
 def test_each_origin_is_delivered_in_order_under_packet_loss(seed):
     """The network loses packets for a while. Every broadcast is still delivered once, in each
     publisher's order.

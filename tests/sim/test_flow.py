@@ -16,7 +16,6 @@ from plumtree_quic.proto.flow.receivers import MAX_LAG_FRACTION, MAX_SLOW_S
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import LAN_CONDITIONS
 from tests.rigs.load_generator import LoadGenerator
-from tests.rigs.marks import rest_slow
 
 MAX_LAG_S = MAX_LAG_FRACTION * PlumtreeConfig.lan().message_cache_ttl
 # Flow control counts bytes, but a simulation's cost grows with the number of messages.
@@ -60,7 +59,8 @@ def lag_events(cluster, *kinds):
     ]
 
 
-@pytest.mark.parametrize(("count", "size"), rest_slow([(1, 1_024), (4, LARGE)]))
+@pytest.mark.slow
+@pytest.mark.parametrize(("count", "size"), [(1, 1_024), (4, LARGE)])
 def test_saturated_inter_region_link_loses_nothing(count, size):
     cluster, hosts = regions(2, 100_000)
     publishers = publish(cluster, hosts[:: 4 // count], 10.0, rate=819_200 / size, size=size)

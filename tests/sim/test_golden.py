@@ -14,7 +14,6 @@ from plumtree_quic import PlumtreeConfig
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import LAN_CONDITIONS
 from plumtree_quic.sim.scenarios.randomized import run_randomized
-from tests.rigs.marks import rest_slow
 
 GOLDEN = Path(__file__).with_name("golden.json")
 
@@ -96,7 +95,8 @@ SCENARIOS = {
 }
 
 
-@pytest.mark.parametrize("scenario", rest_slow(SCENARIOS, 2))
+@pytest.mark.slow
+@pytest.mark.parametrize("scenario", SCENARIOS)
 def test_trace_matches_the_golden_file(scenario):
     golden = json.loads(GOLDEN.read_text())
     assert set(golden) == set(SCENARIOS)

@@ -16,6 +16,7 @@ def cluster_of(*names):
     return cluster
 
 
+@pytest.mark.slow
 def test_dead_instance_expires_within_an_hour_but_a_named_member_stays():
     cluster = cluster_of("me", "api#1", "api")
     table = cluster.hosts["me"].core.table

@@ -293,6 +293,7 @@ def test_shed_joiner_is_redirected_to_at_most_16_addresses(monkeypatch, sent):
     assert member_events(cluster, MemberSuspected, MemberFailed) == []
 
 
+@pytest.mark.slow
 @pytest.mark.threat("member")
 def test_attackers_holding_all_join_links_cannot_block_a_joiner(monkeypatch):
     """Silent members occupy all of a seed's 64 slots for joining nodes. A new node still joins, and
@@ -337,6 +338,7 @@ def malicious_seed(cluster, name, *forged):
     return attacker
 
 
+@pytest.mark.slow
 @pytest.mark.threat("member")
 def test_seed_that_always_claims_to_be_busy_cannot_block_a_joiner(monkeypatch):
     """A seed always claims to be busy and redirects to hosts that do not exist. The node joins
@@ -431,6 +433,7 @@ def test_seed_claiming_an_empty_cluster_cannot_block_a_joiner():
     assert len([peer for peer in late.links if late.core.overlay.wants(peer)]) >= 8
 
 
+@pytest.mark.slow
 def test_join_costs_one_certificate_request_per_member_and_few_updates(sent):
     cluster = Cluster(seed=3, conditions=LAN_CONDITIONS)
     hosts = cluster.start_converged(60)

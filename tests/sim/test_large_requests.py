@@ -146,6 +146,7 @@ def test_pieces_stop_when_a_request_ends_mid_transfer(end, direction):
     assert retry.result == bytes(2 * MIB)
 
 
+@pytest.mark.slow
 def test_reassembly_limit_of_one_caller_does_not_block_others():
     cluster, (a, b, c) = services(attrs.evolve(LAN_CONDITIONS, bandwidth=4e6), 3)
     peak_bytes = [0]

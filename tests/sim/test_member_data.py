@@ -72,7 +72,8 @@ def test_occasional_changes_reach_all_members_within_a_second(metadata_of, nodes
     assert len(sent) <= 6 * 1.2 * nodes, "each member fetches a change about once"
 
 
-@pytest.mark.parametrize("after_s", rest_slow([0.01, 0.0, 0.005, 0.02, 0.05, 0.2]))
+@pytest.mark.slow
+@pytest.mark.parametrize("after_s", [0.01, 0.0, 0.005, 0.02, 0.05, 0.2])
 def test_handler_added_during_the_join_reaches_all_members(metadata_of, after_s):
     cluster = Cluster(seed=4)
     cluster.start_converged(24)

@@ -5,7 +5,8 @@ import pytest
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.proto.effects import MemberFailed, MemberJoined, MemberSuspected
 from plumtree_quic.sim.cluster import Cluster
-from tests.rigs.marks import rest_slow
+
+pytestmark = pytest.mark.slow
 
 
 def events(cluster, kind):
@@ -13,7 +14,7 @@ def events(cluster, kind):
     return [event for _, _, event in cluster.journal.member_events if type(event) is kind]
 
 
-@pytest.mark.parametrize("size", rest_slow([2, 10, 20], quick=2))
+@pytest.mark.parametrize("size", [2, 10, 20])
 def test_every_node_reports_each_join_exactly_once(size):
     cluster = Cluster(seed=size)
     cluster.start_many(size, interval_s=0.05)
@@ -47,7 +48,6 @@ def test_suspicions_from_a_short_partition_are_refuted():
     assert not events(cluster, MemberFailed)
 
 
-@pytest.mark.slow
 def test_idle_cluster_sends_only_probes_and_table_syncs():
     cluster = Cluster(seed=17)
     cluster.start_joined(10)
@@ -59,7 +59,6 @@ def test_idle_cluster_sends_only_probes_and_table_syncs():
     assert cluster.journal.frames - before <= (2 * 45 + 10) * 60
 
 
-@pytest.mark.slow
 def test_streams_of_departed_publishers_expire():
     cluster = Cluster(config=PlumtreeConfig.lan(message_cache_ttl=60.0))
     cluster.start_joined(3)

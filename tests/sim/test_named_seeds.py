@@ -61,6 +61,7 @@ def test_node_that_started_during_the_outage_finds_the_seed(down_s):
     assert cluster.run(BACK_S, cluster.views_agree)
 
 
+@pytest.mark.slow
 def test_seed_that_moved_with_saved_peers_is_found_after_it_loses_them():
     cluster = start()
     for location, remembered in [("new", [cluster.hosts["n0"].core.record]), ("newer", [])]:
@@ -91,6 +92,7 @@ def test_seed_is_found_although_its_name_led_to_another_member_meanwhile():
     assert cluster.run(BACK_S, cluster.views_agree)
 
 
+@pytest.mark.slow
 def test_lookups_slow_down_again_once_the_seed_is_back():
     cluster = start()
     leave(cluster, "a")

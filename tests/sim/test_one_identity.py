@@ -97,6 +97,7 @@ def test_instances_of_one_identity_cannot_evict_a_responsive_member(surrounded):
     assert cluster.hosts[VICTIM].core.record.incarnation > 0
 
 
+@pytest.mark.slow
 @pytest.mark.threat("sybil")
 def test_instance_flood_leaves_member_tables_bounded():
     """One identity announces 600 instances, far more than the test's `max_instances`. Member tables

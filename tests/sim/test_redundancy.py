@@ -15,6 +15,8 @@ from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.host import Host
 from tests.rigs.load_generator import LoadGenerator
 
+pytestmark = pytest.mark.slow
+
 NODES = 8
 FULL_BUNDLE_BYTES = 60_000
 # The CPU time that a real node needs to receive a full bundle, from `plumtree-quic cluster`.
@@ -88,7 +90,6 @@ def measure_redundancy(
     return cluster.report().rmr
 
 
-@pytest.mark.slow
 def test_redundancy_is_low_with_paced_publishers_that_pause():
     assert measure_redundancy(1, "independent", rate=500 / NODES, size=1_024, seconds=2.0) <= 0.05
 
@@ -97,7 +98,6 @@ def test_redundancy_is_low_at_full_speed_with_a_core_per_node():
     assert measure_redundancy(1, cores=NODES, seconds=0.5) <= 0.05
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pauses", PAUSES)
 def test_redundancy_is_bounded_at_full_speed_on_two_cores(pauses):
     # The worst of 20 seeds reaches 0.11. Flooding would reach 6.

@@ -18,6 +18,8 @@ from plumtree_quic.proto.membership.seeds import (
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.world import sim_id
 
+pytestmark = pytest.mark.slow
+
 # A crashed node is declared dead within this time.
 DEAD_S = 25.0
 # Time for a dial, the Hello exchange and gossip, on top of the longest backoff.
@@ -98,7 +100,6 @@ def test_dns_seed_finds_members_that_moved_during_a_partition():
     assert cluster.run(MAX_JOINED_BACKOFF_S + HEALED_S, cluster.views_agree)
 
 
-@pytest.mark.slow
 def test_dns_seed_resolving_to_known_members_causes_no_new_dials():
     cluster = Cluster(seed=5)
     cluster.dns["seeds"] = ("n000", "n001", "n002")
@@ -122,7 +123,6 @@ def test_dns_seed_resolving_to_known_members_causes_no_new_dials():
 # --- dead members ---------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_member_partitioned_for_an_hour_rejoins_within_five_minutes():
     cluster = Cluster(seed=6)
     cluster.start_joined(3)
@@ -133,7 +133,6 @@ def test_member_partitioned_for_an_hour_rejoins_within_five_minutes():
     assert cluster.run(MAX_DEAD_BACKOFF_S + HEALED_S, cluster.views_agree)
 
 
-@pytest.mark.slow
 def test_dead_seeds_and_members_are_dialed_at_most_once_per_second():
     cluster = Cluster(seed=7)
     hosts = cluster.start_many(12, seeds=3)
@@ -170,7 +169,6 @@ SHAPES = {
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-@pytest.mark.slow
 def test_partition_heals_automatically(shape):
     cluster = Cluster(seed=8)
     cluster.start_converged(NODES)
@@ -189,7 +187,6 @@ def test_partition_heals_automatically(shape):
     assert not any(host.strikes for host in cluster.hosts.values())
 
 
-@pytest.mark.slow
 def test_partition_between_instances_heals_without_seeds():
     """Each node remembers only some of the instances that it lost."""
     cluster = Cluster(seed=11)
@@ -213,7 +210,6 @@ def cut_both(cluster, a, b):
     cluster.cut(b, a)
 
 
-@pytest.mark.slow
 def test_non_transitive_partition_heals_automatically():
     """Nodes form a line and reach only two nodes on each side, so their views differ."""
     cluster = Cluster(seed=9)
@@ -239,7 +235,6 @@ def test_one_way_partition_heals_automatically():
     assert cluster.run(90.0, cluster.views_agree)
 
 
-@pytest.mark.slow
 def test_partition_heals_when_all_ring_neighbors_joined_after_it():
     """New nodes never learn of dead members, so the few older nodes must redial them."""
     cluster = Cluster(seed=11)
@@ -258,7 +253,6 @@ def test_partition_heals_when_all_ring_neighbors_joined_after_it():
 
 
 @pytest.mark.parametrize("gap_s", [0.0, 0.5])
-@pytest.mark.slow
 def test_mass_restart_converges_without_false_failures(gap_s):
     cluster = Cluster(seed=12)
     names = names_of(cluster.start_converged(NODES))
@@ -275,7 +269,6 @@ def test_mass_restart_converges_without_false_failures(gap_s):
     assert events_since(cluster, since, MemberFailed) == []
 
 
-@pytest.mark.slow
 def test_rolling_restart_keeps_the_cluster_together():
     cluster = Cluster(seed=13)
     names = names_of(cluster.start_converged(NODES))
@@ -285,7 +278,6 @@ def test_rolling_restart_keeps_the_cluster_together():
     assert cluster.run(10.0, cluster.views_agree)
 
 
-@pytest.mark.slow
 def test_mass_restart_without_seeds_converges_through_known_peers():
     cluster = Cluster(seed=14)
     hosts = cluster.start_converged(NODES)
@@ -302,7 +294,6 @@ def test_mass_restart_without_seeds_converges_through_known_peers():
     assert cluster.run(30.0, cluster.views_agree)
 
 
-@pytest.mark.slow
 def test_member_restarted_at_a_new_address_is_reached_there():
     cluster = Cluster(seed=15)
     names = names_of(cluster.start_converged(NODES))
@@ -336,7 +327,6 @@ def test_dead_member_restarted_at_a_new_address_rejoins_promptly():
     assert cluster.run(5.0, cluster.views_agree)
 
 
-@pytest.mark.slow
 def test_new_identity_at_a_dead_address_is_a_separate_member():
     cluster = Cluster(seed=17)
     cluster.start_joined(8)
@@ -373,7 +363,6 @@ def test_newer_process_with_the_same_certificate_supersedes_the_older():
     assert cluster.hosts["n005"] is second
 
 
-@pytest.mark.slow
 def test_duplicate_started_after_a_partition_supersedes_the_original():
     cluster = Cluster(seed=19)
     names = names_of(cluster.start_joined(9))
@@ -392,7 +381,6 @@ def test_duplicate_started_after_a_partition_supersedes_the_original():
 # --- tombstones ---------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_tombstone_expires_with_its_record_and_the_member_can_rejoin(monkeypatch):
     monkeypatch.setattr(signing, "RECORD_VALID_MS", 240_000)
     cluster = Cluster(seed=20)
@@ -419,7 +407,6 @@ def test_tombstone_expires_with_its_record_and_the_member_can_rejoin(monkeypatch
     assert cluster.views_agree()
 
 
-@pytest.mark.slow
 def test_tombstone_is_retained_until_its_record_expires(monkeypatch):
     monkeypatch.setattr(signing, "RECORD_VALID_MS", 600_000)
     cluster = Cluster(seed=21)

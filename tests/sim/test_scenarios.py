@@ -68,6 +68,7 @@ def test_survivor_whose_neighbors_all_crashed_catches_up_a_second_later():
     assert [fraction for _, fraction in curve[:2]] == pytest.approx([9 / 10, 1.0])
 
 
+@pytest.mark.slow
 def test_busy_cluster_on_rings_sends_little_more_than_one_frame_per_delivery():
     cluster = Cluster(config=PlumtreeConfig.lan(), seed=1)
     hosts = cluster.start_converged(20)
@@ -101,6 +102,7 @@ def test_other_scenarios_pass_at_small_sizes(name, nodes, seconds):
     assert outcome.passed, outcome
 
 
+@pytest.mark.slow
 def test_run_is_determined_by_its_seed():
     traces = []
     for seed in (5, 5, 6):

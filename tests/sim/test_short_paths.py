@@ -9,6 +9,8 @@ from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import NetworkConditions
 from plumtree_quic.sim.scenarios.catalog import SCENARIOS, ScenarioRun, run_scenario
 
+pytestmark = pytest.mark.slow
+
 # No detour is faster than a direct link.
 EVEN = NetworkConditions(latency_s=(0.001, 0.0015), inter_zone_s=0.03)
 
@@ -76,7 +78,6 @@ def test_late_joiners_in_another_zone_attach_to_its_bridge():
     assert set(cluster.journal.cross_zone_copies(first_index)) == {1}
 
 
-@pytest.mark.slow
 def test_trees_are_as_fast_after_a_rolling_update():
     outcome = run_scenario(SCENARIOS["rolling"], ScenarioRun(nodes=20, seed=1))
     assert outcome.passed, outcome

@@ -8,7 +8,6 @@ from plumtree_quic.driver.publish.publisher import CHUNK_BYTES
 from plumtree_quic.proto.effects import MemberFailed
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.world import sim_id
-from tests.rigs.marks import rest_slow
 
 OTHERS = 5
 
@@ -29,6 +28,7 @@ def failed_by(cluster, host):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [1.0, 4.0, 60.0])
 def test_resumed_node_declares_no_failures_and_catches_up(seconds):
     cluster, hosts = joined_cluster()
@@ -47,6 +47,7 @@ def test_resumed_node_declares_no_failures_and_catches_up(seconds):
     assert failed_by(cluster, sleeper) == []
 
 
+@pytest.mark.slow
 def test_monotonic_clock_stops_only_on_the_suspended_machine():
     cluster, hosts = joined_cluster()
     awake, sleeper = hosts[0].now(), hosts[1].now()
@@ -56,6 +57,7 @@ def test_monotonic_clock_stops_only_on_the_suspended_machine():
     assert hosts[1].now() - sleeper == pytest.approx(7.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ahead_s", [-29.0, 29.0])
 def test_clock_jump_within_the_allowed_skew_is_harmless(ahead_s):
     cluster, hosts = joined_cluster()
@@ -74,6 +76,7 @@ def test_clock_jump_within_the_allowed_skew_is_harmless(ahead_s):
     assert not any(host.rejections for host in hosts)
 
 
+@pytest.mark.slow
 def test_clock_jump_beyond_the_allowed_skew_causes_rejections():
     cluster, hosts = joined_cluster()
     hosts[1].set_clock(120.0)
@@ -82,6 +85,7 @@ def test_clock_jump_beyond_the_allowed_skew_causes_rejections():
         cluster.run(5.0)
 
 
+@pytest.mark.slow
 def test_slow_node_lags_but_loses_nothing():
     cluster, hosts = joined_cluster()
     slow, sender = hosts[3], hosts[0]
@@ -131,7 +135,8 @@ def check_joined(cluster, hosts):
         assert [each.bundle.raw for each in received] == [bundle.raw]
 
 
-@pytest.mark.parametrize("ahead_s", rest_slow([DAYS_S, -DAYS_S]))
+@pytest.mark.slow
+@pytest.mark.parametrize("ahead_s", [DAYS_S, -DAYS_S])
 def test_node_restarted_with_a_wrong_clock_rejoins_after_correction(ahead_s):
     cluster, _ = joined_cluster()
     cluster.crash("n003")
@@ -155,7 +160,8 @@ def test_two_nodes_sharing_a_wrong_clock_both_join_after_correction():
     check_joined(cluster, hosts)
 
 
-@pytest.mark.parametrize("ahead_s", rest_slow([DAYS_S, -DAYS_S]))
+@pytest.mark.slow
+@pytest.mark.parametrize("ahead_s", [DAYS_S, -DAYS_S])
 def test_member_with_a_temporarily_wrong_clock_keeps_its_epoch(ahead_s):
     cluster, hosts = joined_cluster()
     cluster.malicious.update(host.id for host in hosts)
@@ -169,6 +175,7 @@ def test_member_with_a_temporarily_wrong_clock_keeps_its_epoch(ahead_s):
     assert hosts[3].epoch == epoch
 
 
+@pytest.mark.slow
 def test_partly_sent_large_message_is_resent_under_the_new_epoch():
     cluster, hosts = joined_cluster()
     host = start_with_clock(cluster, "x", DAYS_S, "n000")

@@ -47,6 +47,7 @@ def test_zone_that_loses_all_bridges_catches_up_within_10_s(crossings):
     assert median(crossings.cross_zone_copies_after) <= 2 * (ZONES - 1), crossings
 
 
+@pytest.mark.slow
 def test_two_copies_cross_in_a_full_mesh_of_three_zones():
     cluster = Cluster(seed=1, zone_of=round_robin_zones(3))
     cluster.start_converged(12)

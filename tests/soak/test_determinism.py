@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.rigs.marks import rest_slow
 from tests.soak.system.plan import LARGE_BYTES, Plan, with_needs
 from tests.soak.system.run import run
 
@@ -45,7 +44,8 @@ def trace_of(variant):
     return lines
 
 
-@pytest.mark.parametrize("variant", rest_slow(VARIANTS))
+@pytest.mark.slow
+@pytest.mark.parametrize("variant", VARIANTS)
 def test_seed_gives_the_same_trace_in_another_process(variant):
     hash_seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
     output = subprocess.check_output(

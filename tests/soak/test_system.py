@@ -38,6 +38,8 @@ from tests.soak.system.policies import Policies
 from tests.soak.system.run import run
 from tests.soak.system.scenarios import SCENARIOS
 
+pytestmark = pytest.mark.slow
+
 MAX_EXAMPLES = 3
 
 
@@ -107,7 +109,6 @@ def test_graceful_cannot_be_combined_with_faults(arguments, capsys):
     assert "error: --graceful" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["restarts", "crashes"])
 def test_seeds_that_are_given_by_name_keep_every_invariant(fault):
     assert_passed(run(make_plan(8, ["names", fault], without=["durable", "threads"])))
@@ -117,7 +118,6 @@ def test_synchronous_callbacks_keep_every_invariant():
     assert_passed(run(make_plan(8, ["threads"], without=["durable"])))
 
 
-@pytest.mark.slow
 def test_saturated_links_keep_every_invariant_among_many_features():
     plan = make_plan(57, without=["durable", "threads", "names"])
     outcome = run(attrs.evolve(plan, rate=2.0))  # the full rate takes three times as long
@@ -228,7 +228,6 @@ MECHANISMS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", MECHANISMS)
 def test_scenario_fails_without_its_mechanism(monkeypatch, impatient, name):
     replacement, invariants = MECHANISMS[name]
@@ -305,7 +304,6 @@ def test_own_policies_differ_on_every_node(tmp_path):
     assert len(rules) == len(names)
 
 
-@pytest.mark.slow
 def test_reader_resubscribes_after_its_unreadable_messages_expire():
     scenario = attrs.evolve(
         SCENARIOS["down_for_hours"], settings={"publishers": 2, "readers": 1, "replicas": 1}

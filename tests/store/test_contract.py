@@ -449,6 +449,7 @@ class Pair:
         assert ours == theirs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("examples", sweep([20, 100], ci=[20]))
 def test_sqlite_store_matches_memory_store_across_restarts(examples):
     calls = st.lists(CALLS, min_size=10, max_size=60)

@@ -31,6 +31,7 @@ def of(events, kind, run=None):
     return [fields for number, each, *fields in events if each == kind and run in (None, number)]
 
 
+@pytest.mark.slow
 def test_accepted_broadcasts_are_never_lost_or_renumbered(crashes):
     total = 0
     for name, events in crashes.items():

@@ -79,6 +79,7 @@ def test_world_readable_files_are_made_private(tmp_path):
         assert {stat.S_IMODE(path.stat().st_mode) for path in tmp_path.iterdir()} == {0o600}
 
 
+@pytest.mark.slow
 def test_second_process_is_locked_out_until_the_first_exits(tmp_path):
     program = (
         "import sys, time\n"

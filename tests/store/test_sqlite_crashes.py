@@ -38,6 +38,7 @@ def test_run_without_a_crash_matches_the_memory_store(tmp_path, states):
     assert recover(tmp_path) == states[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", sweep([17, 1], ci=[17]))
 def test_reported_commits_survive_kill_9_at_any_call(tmp_path, states, step):
     done = subprocess.run(
@@ -112,6 +113,7 @@ def test_truncated_wal_recovers_a_prefix(tmp_path, torn, states):
     assert set(found) == set(range(len(SCRIPT) + 1))
 
 
+@pytest.mark.slow
 def test_bit_flips_in_the_wal_recover_a_prefix(tmp_path, torn, states):
     database, log = torn
     random = Random(7)

@@ -147,6 +147,7 @@ def test_many_rows_and_ranges_take_few_statements(tmp_path):
         assert statements.count("before") < 80
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_full", [False, True])
 def test_batch_is_applied_once_whichever_statement_fails(tmp_path, monkeypatch, is_full):
     monkeypatch.setattr(sqlite, "RETRY_INTERVAL_S", 0.001)

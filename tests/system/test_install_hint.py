@@ -46,6 +46,7 @@ def test_pattern_detects_advice_to_install_by_name(advice):
     assert INSTALL_BY_NAME.search(advice)
 
 
+@pytest.mark.slow
 def test_no_source_file_advises_installing_the_package_by_name():
     found = [
         f"{path.relative_to(ROOT)}: {match[0]}"

@@ -16,7 +16,7 @@ from tests.rigs.systems import MACOS, ROOT, python
 from tests.rigs.terminals import address_of, identity, started
 from tests.rigs.waiting import WAIT_S
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 
 def command(*arguments, status=0):
@@ -37,7 +37,6 @@ with Client(sys.argv[2]) as client, client.subscribe("large") as messages:
 """
 
 
-@pytest.mark.slow
 def test_nodes_serve_both_clients_and_every_command(files):
     at_a, at_b = ("--state-dir", str(files / "a")), ("--state-dir", str(files / "b"))
     # A group is accepted only if peer credentials work.
@@ -73,7 +72,6 @@ def test_nodes_serve_both_clients_and_every_command(files):
         assert a.process.wait(WAIT_S) == 0
 
 
-@pytest.mark.slow
 def test_config_check_passes_and_suggests_macos_commands(files):
     check = ("config", "check", "--listen", "127.0.0.1:0", *identity(files, "a"))
     output = command(*check, "--state-dir", files / "state")
@@ -83,7 +81,6 @@ def test_config_check_passes_and_suggests_macos_commands(files):
     assert "dseditgroup -o create nope" in " ".join(output.split())
 
 
-@pytest.mark.slow
 def test_cluster_and_sim_report_memory_in_megabytes():
     for arguments in ("cluster --nodes 2 --messages 20 --size 60000", "sim stable --nodes 5"):
         line = command(*arguments.split(), "--json").splitlines()[-1]
@@ -137,7 +134,6 @@ def test_syncs_datagrams_and_clocks_use_the_macos_variants(tmp_path):
     }
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not IS_ROOT, reason="needs root")
 def test_peer_is_identified_with_its_groups():
     script = """

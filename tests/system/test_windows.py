@@ -1,6 +1,10 @@
 """On Windows, the library and the command line point to WSL."""
 
+import pytest
+
 from tests.rigs.systems import NATIVE, python
+
+pytestmark = pytest.mark.slow
 
 WINDOWS = """
 import os, runpy, sys

@@ -32,6 +32,7 @@ asyncio.run(main())
 ON_BOTH_CLOCKS = pytest.mark.parametrize("run", rest_slow([run_in_virtual_time, asyncio.run]))
 
 
+@pytest.mark.slow
 async def test_cluster_nodes_are_joined_and_exchange_messages():
     async with cluster(3) as net:
         a, _, c = net
@@ -43,6 +44,7 @@ async def test_cluster_nodes_are_joined_and_exchange_messages():
         assert messages.pending == 1
 
 
+@pytest.mark.slow
 async def test_partitioned_node_catches_up_after_healing():
     async with cluster(3) as net:
         a, b, c = net
@@ -57,6 +59,7 @@ async def test_partitioned_node_catches_up_after_healing():
         assert at_a.pending == 1
 
 
+@pytest.mark.slow
 async def test_converged_waits_for_subscribers_to_return():
     handled = []
 
@@ -72,6 +75,7 @@ async def test_converged_waits_for_subscribers_to_return():
         assert handled == [b"one", b"two"]
 
 
+@pytest.mark.slow
 async def test_converged_waits_for_a_new_handler_to_propagate():
     async with cluster(3) as net:
         _, b, c = net
@@ -89,6 +93,7 @@ async def test_cluster_tolerates_packet_loss_and_delay():
             assert (await anext(messages)).payload == b"one"
 
 
+@pytest.mark.slow
 @ON_BOTH_CLOCKS
 def test_crashed_node_is_reported_as_failed_and_can_be_replaced(run):
     async def scenario():
@@ -106,6 +111,7 @@ def test_crashed_node_is_reported_as_failed_and_can_be_replaced(run):
     run(scenario())
 
 
+@pytest.mark.slow
 @ON_BOTH_CLOCKS
 def test_context_manager_of_a_crashed_node_exits_cleanly(run):
     """On exit, `shutdown` runs while `leave` is waiting."""
@@ -122,6 +128,7 @@ def test_context_manager_of_a_crashed_node_exits_cleanly(run):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_converged_waits_for_broadcasts_buffered_by_a_joining_node():
     async def restart():
         got, store = [], MemoryStore()
@@ -162,6 +169,7 @@ async def test_service_in_another_process_joins_through_env():
             await service.wait()
 
 
+@pytest.mark.slow
 async def test_service_in_this_process_joins_through_env():
     async with cluster(1) as net, Node.from_env(net.env("shop"), join=True) as shop:
         await shop.wait_for_peers(1)
@@ -170,6 +178,7 @@ async def test_service_in_this_process_joins_through_env():
     assert not any(map(os.path.exists, files))
 
 
+@pytest.mark.slow
 def test_cluster_has_a_blocking_interface():
     with cluster(2) as net:
         a, b = net

@@ -115,6 +115,7 @@ async def test_stuck_subscriber_is_named_in_the_error(monkeypatch):
         await a.broadcast(b"one", "orders")
 
 
+@pytest.mark.slow
 def test_fake_nodes_work_in_virtual_time_and_need_a_loop():
     async def scenario():
         a, b = fake_nodes()

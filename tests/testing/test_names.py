@@ -69,6 +69,7 @@ async def test_services_join_a_cluster_under_their_own_policy(production):
                 await worker.broadcast(b"tea", "orders")
 
 
+@pytest.mark.slow
 def test_renamed_node_can_crash_and_be_replaced(production):
     async def main():
         async with cluster(3, policy=production) as net:

@@ -51,11 +51,13 @@ async def partition_and_heal(seconds=0.5):
         assert not prices.cached
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", [asyncio.run, run_in_virtual_time])
 def test_same_test_passes_in_real_and_virtual_time(run):
     run(partition_and_heal())
 
 
+@pytest.mark.slow
 def test_partition_can_outlast_the_message_caches():
     run_in_virtual_time(partition_and_heal(120))
 
@@ -78,6 +80,7 @@ async def observe():
     return seen
 
 
+@pytest.mark.slow
 def test_same_seed_reproduces_a_run():
     first = run_in_virtual_time(observe(), seed=1)
     assert len(first) == 20
@@ -108,6 +111,7 @@ async def observe_threads():
     return seen
 
 
+@pytest.mark.slow
 def test_same_seed_reproduces_a_run_with_threaded_callbacks():
     first = run_in_virtual_time(observe_threads(), seed=1)
     assert len(first) == 60
@@ -257,6 +261,7 @@ def test_loop_keeps_running_while_a_thread_blocks_on_it(monkeypatch):
     run_in_virtual_time(scenario())
 
 
+@pytest.mark.slow
 def test_threaded_callbacks_sleep_in_virtual_time_and_can_use_the_node():
     async def scenario():
         async with cluster(2) as net:
@@ -280,6 +285,7 @@ def test_threaded_callbacks_sleep_in_virtual_time_and_can_use_the_node():
     run_in_virtual_time(scenario())
 
 
+@pytest.mark.slow
 def test_from_env_nodes_and_crashes_work_in_virtual_time():
     async def scenario():
         async with cluster(2) as net, Node.from_env(net.env("shop"), join=True) as shop:
@@ -294,6 +300,7 @@ def test_from_env_nodes_and_crashes_work_in_virtual_time():
     run_in_virtual_time(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_leaving", [False, True])
 def test_crashed_node_stores_no_dead_letter_for_an_interrupted_retry(is_leaving):
     async def scenario():
@@ -373,6 +380,7 @@ def test_time_advances_while_a_test_polls():
     run_in_virtual_time(poll())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_subscriber", [False, True])
 def test_stuck_thread_is_named_in_the_error(monkeypatch, is_subscriber):
     monkeypatch.setattr("plumtree_quic.testing.executor_jobs.STUCK_AFTER_S", 0.05)
@@ -443,6 +451,7 @@ def test_large_message_is_sent_without_extra_delay():
     assert run_in_virtual_time(send()) < 1.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "crashed", "partition_s"), [(2, 1, 0), (4, 2, 0), (4, 1, 15)])
 def test_survivors_converge_however_many_nodes_crash(count, crashed, partition_s):
     async def crash():
@@ -459,6 +468,7 @@ def test_survivors_converge_however_many_nodes_crash(count, crashed, partition_s
     assert run_in_virtual_time(crash()) == [count - crashed - 1] * (count - crashed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", [asyncio.run, run_in_virtual_time])
 def test_nodes_do_not_sign_if_signing_is_off(run):
     async def send():
@@ -471,6 +481,7 @@ def test_nodes_do_not_sign_if_signing_is_off(run):
     assert run(send()) is None
 
 
+@pytest.mark.slow
 def test_quiet_links_stay_up_if_probes_are_rarer_than_the_idle_timeout():
     async def idle():
         config = PlumtreeConfig.lan(
@@ -497,6 +508,7 @@ class SecurityEvents(Delegate):
             self.events.append((kind, fields["peer"].name, fields["reason"]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", [asyncio.run, run_in_virtual_time])
 @pytest.mark.parametrize(
     ("rule", "expected"),

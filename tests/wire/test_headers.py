@@ -70,6 +70,7 @@ def test_invalid_headers_are_dropped_on_receipt(packed):
     assert read_headers(packed) == {}
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=40) | st.from_regex(rb"([a-z:]{1,4}:?[a-z:]*\n){1,3}"))
 def test_receiver_accepts_only_headers_it_could_send(packed):
     headers = read_headers(packed)

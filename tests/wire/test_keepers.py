@@ -78,6 +78,7 @@ def test_literal_topic_stays_literal():
     assert [type(each) for each in topics] == [str, Topic]
 
 
+@pytest.mark.slow
 @each_kind
 @given(at=st.integers(0, 300), inserted=st.binary(max_size=3), removed=st.integers(0, 3))
 def test_damaged_value_is_decoded_or_rejected(value, pack, read, at, inserted, removed):

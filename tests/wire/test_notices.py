@@ -59,6 +59,7 @@ def test_invalid_field_is_rejected(position, value):
         read_notice(with_field(position, value))
 
 
+@pytest.mark.slow
 @given(
     st.integers(0, 8),
     st.recursive(st.integers(-1, 9) | st.text() | st.binary() | st.booleans(), st.lists),

@@ -348,6 +348,7 @@ def test_record_carries_handler_names():
     assert wire.parse_record(record.raw).handlers == record.handlers == ("price", "Stock.all")
 
 
+@pytest.mark.slow
 @given(calls)
 def test_call_round_trips(call):
     assert wire.read_call(wire.pack_call(call)) == call

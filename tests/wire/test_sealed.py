@@ -49,6 +49,7 @@ def through_batch(messages, is_private):
     return bundles
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(

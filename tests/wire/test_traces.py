@@ -119,6 +119,7 @@ def test_traceparent_is_parsed_according_to_w3c(text, expected):
     assert (wire.traceparent(packed) if packed else None) == expected
 
 
+@pytest.mark.slow
 @given(st.text(max_size=80) | st.from_regex(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}.*"))
 def test_pack_trace_accepts_any_text(text):
     packed = wire.pack_trace(text)

@@ -488,6 +488,7 @@ decode(b"-1", typing.Annotated[int, annotated_types.Gt(0)])
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("missing", "code"), [("msgspec", WITHOUT_MSGSPEC), ("pydantic", WITHOUT_PYDANTIC)]
 )

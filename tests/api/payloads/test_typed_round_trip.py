@@ -23,6 +23,8 @@ from hypothesis import strategies as st
 from plumtree_quic import ConfigError, InvalidPayload, NodeId
 from plumtree_quic.typed import decode, encode
 
+pytestmark = pytest.mark.slow
+
 EXAMPLES = int(os.environ.get("TYPED_EXAMPLES", "40"))
 LIBRARIES = ("pydantic", "dataclasses", "attrs", "msgspec")
 T = TypeVar("T")

@@ -175,6 +175,7 @@ async def test_silent_worker_is_named_and_killed(monkeypatch):
     assert worker.process.returncode == -signal.SIGKILL
 
 
+@pytest.mark.slow
 async def test_verbose_worker_does_not_block_and_its_last_line_is_kept():
     # More than a pipe can hold, so the worker would block if its stderr were not read.
     script = (

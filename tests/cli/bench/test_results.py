@@ -107,6 +107,7 @@ def test_timeline_stays_small_and_shows_an_outage():
     assert {(round(row[1]), round(row[2])) for row in rows if row[1] > 0} == {(1000, 2)}
 
 
+@pytest.mark.slow
 def test_run_without_a_delivery_can_be_plotted(tmp_path):
     nothing = report(delivered=0, latencies={}, timeline=Timeline().report(), last_at=None)
     draw(aggregate(PACED, 2, [nothing]), tmp_path / "plot.svg")

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from plumtree_quic import ReplyLost
 from plumtree_quic.client.protocol.frames import FrameParser, pack
 from plumtree_quic.client.protocol.session import CallNotStarted, Session
@@ -24,6 +26,7 @@ def flush(session):
     return frames
 
 
+@pytest.mark.slow
 def test_slow_calls_stay_below_the_nodes_backpressure_limit():
     session = session_with_release_0_2()
     for number in range(1_000):

@@ -64,6 +64,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 async def test_hung_subscriber_does_not_block_process_exit(node, tmp_path):
     process = await run(NEVER_RETURNS, tmp_path)
     try:
@@ -78,6 +79,7 @@ async def test_hung_subscriber_does_not_block_process_exit(node, tmp_path):
             await process.wait()
 
 
+@pytest.mark.slow
 async def test_subscriber_gets_each_message_in_its_own_thread(node, tmp_path, caplog):
     seen, gaps = [], []
     with Client(tmp_path) as client:
@@ -101,6 +103,7 @@ async def test_subscriber_gets_each_message_in_its_own_thread(node, tmp_path, ca
         assert record.exc_info[0] is KeyError
 
 
+@pytest.mark.slow
 async def test_blocking_client_runs_an_async_subscriber_in_its_thread(node, tmp_path, caplog):
     seen = []
     with Client(tmp_path) as client:
@@ -117,6 +120,7 @@ async def test_blocking_client_runs_an_async_subscriber_in_its_thread(node, tmp_
     assert "KeyError" in caplog.text
 
 
+@pytest.mark.slow
 async def test_subscriber_runs_in_parent_and_child_after_a_fork(node, tmp_path):
     process = await run(FORKING, tmp_path)
     while process.returncode is None:

@@ -10,6 +10,8 @@ from plumtree_quic import Client
 from tests.rigs.clients import output_of, serving
 from tests.rigs.waiting import WAIT_S, until
 
+pytestmark = pytest.mark.slow
+
 PRELUDE = """
 import os, signal, sys, threading, time
 from plumtree_quic import Client, ReplyLost

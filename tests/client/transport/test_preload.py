@@ -4,6 +4,8 @@ import pytest
 
 from tests.rigs.clients import output_of
 
+pytestmark = pytest.mark.slow
+
 # Finds the deferred imports in the source, so that a new one cannot be forgotten.
 SCRIPT = """
 import ast, sys

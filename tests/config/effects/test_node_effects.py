@@ -102,6 +102,7 @@ def test_unsupported_compression_algorithm_is_rejected():
         CompressionConfig(algorithm="gzip")
 
 
+@pytest.mark.slow
 @shows_effect_of("max_message_size")
 async def test_message_above_max_message_size_is_not_sent(pki):
     async with node(pki, "a", max_message_size=10) as a:
@@ -147,6 +148,7 @@ async def test_engine_selects_the_local_quic_implementation(pki, engine):
         assert [each["key_exchange"] for each in status(a)["peers"]] == ["X25519MLKEM768"]
 
 
+@pytest.mark.slow
 @shows_effect_of("shutdown_timeout")
 async def test_leave_waits_shutdown_timeout_for_an_unresponsive_peer(pki):
     async with pair(pki, {"shutdown_timeout": 0.2}, {"shutdown_timeout": 0.2}) as (a, b):

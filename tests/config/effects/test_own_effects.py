@@ -110,6 +110,7 @@ async def test_policy_security_log_and_state_dir_are_applied(tmp_path):
     assert (tmp_path / "state" / "epoch").exists()
 
 
+@pytest.mark.slow
 @shows_effect_of("node.seeds")
 async def test_command_joins_the_configured_seeds(tmp_path):
     async with make_node(tmp_path, cert="certs/b.crt", key="certs/b.key") as node:

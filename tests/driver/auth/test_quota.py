@@ -17,6 +17,8 @@ from tests.rigs import inside
 from tests.rigs.nodes import RecordingDelegate, cluster, joined, node, running
 from tests.rigs.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.threat("member")
 async def test_peer_over_its_quota_is_throttled_demoted_and_disconnected(

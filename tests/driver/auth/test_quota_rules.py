@@ -65,6 +65,7 @@ def test_frame_types_have_independent_limits():
     assert limiter.charge(Prune((KEY_A,)), 1.0) is QuotaAction.ACCEPT
 
 
+@pytest.mark.slow
 def test_flooding_peer_is_demoted_after_5_s_and_disconnected_after_15():
     limiter = PeerQuota()
     actions = flood(limiter, UPDATES, 5_000, 20.0)
@@ -79,6 +80,7 @@ def test_flooding_peer_is_demoted_after_5_s_and_disconnected_after_15():
     assert sum(action is QuotaAction.DEMOTE for _, action in actions) == 1
 
 
+@pytest.mark.slow
 def test_occasional_bursts_are_only_throttled():
     limiter = PeerQuota()
     actions = []
@@ -160,6 +162,7 @@ def test_limits_are_ten_times_the_measured_peak_traffic():
     assert all(LIMITS[kind][0] >= 10 * rate for kind, rate in measured.items())
 
 
+@pytest.mark.slow
 def test_new_link_does_not_reset_the_quota():
     limiter = PeerQuota()
     actions = flood(limiter, UPDATES, 2_000.0, 20.0)

@@ -12,6 +12,8 @@ from tests.rigs.nodes import RecordingDelegate, node, running
 from tests.rigs.pki import make_key
 from tests.rigs.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def delivered(nodes):
     return [each.stats()["messages_delivered"] for each in nodes]

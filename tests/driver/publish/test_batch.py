@@ -23,6 +23,7 @@ BAD = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bad", BAD.values(), ids=BAD)
 async def test_invalid_message_fails_only_its_own_caller(pki, bad):
     async with cluster(pki, "ab") as (a, b), b.subscribe() as messages:

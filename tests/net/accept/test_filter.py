@@ -268,6 +268,7 @@ def test_arbitrary_bytes_raise_nothing(data, largest):
     classify(data, largest)
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(
     st.sampled_from(LEGITIMATE),

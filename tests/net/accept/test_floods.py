@@ -33,7 +33,6 @@ from tests.rigs.evil_quic import (
     new_cid_frame,
     retire_cid_frame,
 )
-from tests.rigs.marks import rest_slow
 from tests.rigs.virtual_net import EPOCH, PKI, Net, direct
 
 SCALE = int(os.environ.get("PLUMTREE_FLOOD_SCALE", "1"))
@@ -164,6 +163,7 @@ def random_frames(rng):
 # --- unauthenticated peers ------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.threat("unauthenticated")
 def test_spoofed_initials_cause_only_rate_limited_retries(live):
     """8,000 Initial packets arrive from spoofed addresses. The node keeps no state and sends at
@@ -185,6 +185,7 @@ def test_spoofed_initials_cause_only_rate_limited_retries(live):
     assert_link_works(net, a, b)
 
 
+@pytest.mark.slow
 def test_half_open_connections_are_limited_to_64_and_expire_in_5_s(live):
     net, a, b = live
     for number in range(100):
@@ -315,6 +316,7 @@ def test_slowloris_handshake_is_closed_after_five_seconds(live):
     assert_link_works(net, a, b)
 
 
+@pytest.mark.slow
 def test_connections_that_raise_are_dropped_with_bounded_logging(live, monkeypatch, caplog):
     net, a, b = live
     count = 300 * SCALE
@@ -369,6 +371,7 @@ def test_forged_retry_does_not_affect_an_established_link(live):
     assert_link_works(net, a, b)
 
 
+@pytest.mark.slow
 def test_random_unauthenticated_frames_leave_no_state(live, caplog):
     net, a, b = live
     before = b.tables()
@@ -444,6 +447,7 @@ def test_handshake_packet_does_not_validate_another_address(live):
     assert_link_works(net, a, b)
 
 
+@pytest.mark.slow
 def test_random_frames_from_members_affect_only_their_own_links(live, caplog):
     net, a, b = live
     before = b.tables()
@@ -470,8 +474,9 @@ FLOODS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.threat("member")
-@pytest.mark.parametrize("frame", rest_slow(FLOODS, quick=2))
+@pytest.mark.parametrize("frame", FLOODS)
 def test_control_frame_floods_are_bounded_or_end_the_link(live, frame):
     """A member floods a link with QUIC control frames. The node's tables stay bounded, and other
     links keep working.
@@ -544,6 +549,7 @@ def test_junk_expired_and_foreign_tokens_are_dropped_silently(live):
     assert_link_works(net, a, b)
 
 
+@pytest.mark.slow
 @pytest.mark.threat("unauthenticated")
 def test_every_rejection_is_reported_and_escaped(live, caplog):
     """Rejected certificates carry newlines and terminal escapes. The text is escaped, and every

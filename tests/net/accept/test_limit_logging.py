@@ -55,6 +55,7 @@ def test_handshake_rate_limit_is_logged(monkeypatch):
     assert {each.fields["what"] for each in b.security("limit.hit")} == {"handshakes per second"}
 
 
+@pytest.mark.slow
 def test_every_refusal_is_counted_and_reported():
     net = Net()
     b = net.node("b", settings=attrs.evolve(UNLIMITED, max_links=0))

@@ -141,6 +141,7 @@ def test_reserved_bits_close_the_connection():
     assert outcome.ours.close_event.error_code == PROTOCOL_VIOLATION
 
 
+@pytest.mark.slow
 def test_packet_number_gaps_in_initials_keep_ack_ranges_bounded():
     acceptor, send = unauthenticated_acceptor()
     for number in range(0, 3000, 3):
@@ -438,6 +439,7 @@ def alternate_acks(last, *, gaps):
     return b"\x02" + b"".join(map(encode_uint_var, (last, 0, gaps, 0))) + b"\0\0" * gaps
 
 
+@pytest.mark.slow
 @pytest.mark.aioquic
 def test_ack_with_many_ranges_costs_linear_work():
     outcome, send = evil_link()
@@ -464,6 +466,7 @@ def packets_held(side):
     return len(side.space.sent_packets)
 
 
+@pytest.mark.slow
 def test_peer_that_never_acks_is_dropped_at_the_table_limit():
     outcome, send = evil_link()
     ours, now = outcome.ours, outcome.pair.now

@@ -142,6 +142,7 @@ def test_unsupported_aioquic_version_is_rejected(version, monkeypatch):
         selftest.self_test()
 
 
+@pytest.mark.slow
 @pytest.mark.aioquic
 def test_python_without_assertions_is_rejected():
     code = "from plumtree_quic.net.engine import selftest; selftest.self_test()"
@@ -1002,6 +1003,7 @@ def test_longest_allowed_chain_fits_our_flight_in_both_roles():
     assert pair.dialer.peer_id == ours.node_id
 
 
+@pytest.mark.slow
 def test_long_certificate_flight_obeys_the_amplification_limit():
     top = PKI.authority("t" * 60, key_type="rsa4096")
     low = PKI.authority("l" * 60, key_type="rsa4096", issuer=top)

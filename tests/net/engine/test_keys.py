@@ -11,7 +11,7 @@ from plumtree_quic.net.engine import limits
 from plumtree_quic.net.engine.aioquic.keys import PacketKeys
 from tests.rigs.handshakes import good_pair
 
-pytestmark = pytest.mark.aioquic
+pytestmark = [pytest.mark.slow, pytest.mark.aioquic]
 
 DIALER, ACCEPTOR = "dialer", "acceptor"
 TICK_S = 0.001

@@ -30,7 +30,6 @@ from plumtree_quic.net.engine.private_names import (
 )
 from plumtree_quic.net.engine.qh3 import core
 from plumtree_quic.security.certs import DevCa
-from tests.rigs.marks import rest_slow
 
 pytestmark = pytest.mark.aioquic
 
@@ -175,6 +174,7 @@ def derive_qh3_names():
     }
 
 
+@pytest.mark.slow
 def test_aioquic_list_matches_the_source():
     assert as_pairs(AIOQUIC_NAMES) == derive_aioquic_names()
 
@@ -210,6 +210,7 @@ def rename_in_module(monkeypatch, module_name, name):
     exec(renamed(original.__loader__.get_code(module_name), name), vars(module))
 
 
+@pytest.mark.slow
 @pytest.mark.threat("certificate")
 def test_renaming_any_aioquic_name_is_noticed(monkeypatch):
     """Each private aioquic name that the package relies on is renamed in turn. The startup check
@@ -303,11 +304,10 @@ def copy_bytecode(package, directory, *, rename=None):
         path.unlink()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
-    rest_slow(
-        ["_server_handle_finished", None, "_max_early_data", "MAX_ACK_RANGES", "encode_quic_retry"]
-    ),
+    ["_server_handle_finished", None, "_max_early_data", "MAX_ACK_RANGES", "encode_quic_retry"],
 )
 def test_node_starts_only_with_unchanged_names(start_node, tmp_path, name):
     copy_bytecode("aioquic", tmp_path, rename=name)
@@ -315,17 +315,20 @@ def test_node_starts_only_with_unchanged_names(start_node, tmp_path, name):
     assert re.search(expected, start_node())
 
 
-@pytest.mark.parametrize("name", rest_slow(["peer_certificates", "delivery_handlers"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["peer_certificates", "delivery_handlers"])
 def test_renamed_public_name_fails_the_self_test(start_node, tmp_path, name):
     copy_bytecode("aioquic", tmp_path, rename=name)
     assert re.search(rf"self-test failed .*{name}.* aioquic==1\.10\.0$", start_node())
 
 
+@pytest.mark.slow
 def test_qh3_is_used_without_its_source_files(start_node, tmp_path):
     copy_bytecode("qh3", tmp_path)
     assert start_node().startswith("started with qh3")
 
 
+@pytest.mark.slow
 def test_node_falls_back_if_qh3_has_no_core_class(start_node, tmp_path):
     (tmp_path / "qh3").mkdir()
     (tmp_path / "qh3" / "__init__.py").write_text('__version__ = "1.5.0"\n')

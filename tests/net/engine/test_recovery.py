@@ -5,14 +5,13 @@ from aioquic.quic.recovery import QuicPacketRecovery
 
 from plumtree_quic.net.engine.aioquic.congestion import NAME
 from tests.rigs.bottleneck import Bottleneck, Flow, throughputs
-from tests.rigs.marks import rest_slow
 
-pytestmark = pytest.mark.aioquic
+pytestmark = [pytest.mark.slow, pytest.mark.aioquic]
 
 WINDOW = 262_144
 
 
-@pytest.mark.parametrize("jitter_s", rest_slow([0.02, 0.005]))
+@pytest.mark.parametrize("jitter_s", [0.02, 0.005])
 def test_reordering_costs_little_throughput(jitter_s):
     line = Bottleneck(jitter_s=jitter_s)
     flow = Flow(line, NAME, window_bytes=WINDOW)
@@ -56,7 +55,7 @@ def median_detection_s(line, flow, seconds):
     return sorted(waits)[len(waits) // 2]
 
 
-@pytest.mark.parametrize(("jitter_s", "most_s"), rest_slow([(0.0, 0.101), (0.005, 0.15)]))
+@pytest.mark.parametrize(("jitter_s", "most_s"), [(0.0, 0.101), (0.005, 0.15)])
 def test_loss_is_detected_soon_after_one_round_trip(jitter_s, most_s):
     """Without reordering, detection happens as soon as later packets are acknowledged."""
     line = Bottleneck(jitter_s=jitter_s)
@@ -66,7 +65,6 @@ def test_loss_is_detected_soon_after_one_round_trip(jitter_s, most_s):
     assert median_detection_s(line, flow, 3) < most_s
 
 
-@pytest.mark.slow
 def test_reorder_threshold_decays_when_reordering_stops():
     line = Bottleneck(jitter_s=0.03)
     flow = Flow(line, NAME, window_bytes=WINDOW)

@@ -10,6 +10,8 @@ from plumtree_quic.testing import cluster
 from tests.rigs.durable import Shop, StoreWithoutOutbox, kept, logged, problems, refusal
 from tests.rigs.private import virtual
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("count", [1, 3])
 @virtual
@@ -31,7 +33,6 @@ async def test_graceful_outage_loses_and_repeats_nothing(count):
 
 
 @pytest.mark.parametrize("has_store", [True, False])
-@pytest.mark.slow
 @virtual
 async def test_crash_of_all_replicas_repeats_a_quarter_of_a_second(has_store):
     async with cluster(1) as net:
@@ -64,7 +65,6 @@ async def test_replacements_work_after_about_three_seconds():
         await starting
 
 
-@pytest.mark.slow
 @virtual
 async def test_rolling_update_neither_pauses_nor_repeats():
     async with cluster(1) as net:
@@ -86,7 +86,6 @@ async def test_rolling_update_neither_pauses_nor_repeats():
 
 
 @pytest.mark.parametrize("is_interleaved", [False, True])
-@pytest.mark.slow
 @virtual
 async def test_keys_stay_in_order_while_new_messages_arrive_during_a_recovery(is_interleaved):
     async with cluster(1) as net:
@@ -259,7 +258,6 @@ async def test_graceful_stop_of_the_last_holder_reports_the_loss(first):
         assert +shop.losses == {reason: 9}
 
 
-@pytest.mark.slow
 @virtual
 async def test_overdue_messages_arrive_after_a_partition_heals():
     async with cluster(1) as net:

@@ -19,6 +19,7 @@ def private(tmp_path):
     return path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["unordered", "fifo"])
 @virtual
 async def test_working_replica_that_lacks_a_key_does_not_hold_up_a_new_one(order, private):
@@ -35,6 +36,7 @@ async def test_working_replica_that_lacks_a_key_does_not_hold_up_a_new_one(order
         assert (shop.missing, shop.repeats, +shop.losses) == ([], 0, {})
 
 
+@pytest.mark.slow
 @virtual
 async def test_key_that_is_lost_with_its_publisher_does_not_hold_up_a_new_replica(private):
     async with cluster(1, policy=private) as net:
@@ -80,6 +82,7 @@ async def test_chunks_that_are_lost_with_their_publisher_do_not_hold_up_a_new_re
         assert shop.losses["group_dropped_abandoned"] == len(shop.missing)
 
 
+@pytest.mark.slow
 @virtual
 async def test_new_replica_gets_a_large_message_that_completes_after_it_is_ready():
     async with cluster(1, config=LARGE) as net:
@@ -96,6 +99,7 @@ async def test_new_replica_gets_a_large_message_that_completes_after_it_is_ready
         assert shop.calls == [0, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_keeper", [True, False])
 @virtual
 async def test_declined_message_is_lost_only_if_it_has_no_keeper(has_keeper):
@@ -117,6 +121,7 @@ async def test_declined_message_is_lost_only_if_it_has_no_keeper(has_keeper):
         assert outcome == (([0], 0) if has_keeper else ([], 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay_s", [0.0, 0.5, 1.0, 1.5])
 @virtual
 async def test_message_that_every_replica_has_declined_keeps_its_place_at_a_new_one(delay_s):
@@ -130,6 +135,7 @@ async def test_message_that_every_replica_has_declined_keeps_its_place_at_a_new_
         assert shop.calls == [0, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_keeper_late", [False, True])
 @virtual
 async def test_declined_message_is_lost_if_it_is_older_than_the_named_keeper(is_keeper_late):
@@ -156,6 +162,7 @@ async def test_declined_message_is_lost_if_it_is_older_than_the_named_keeper(is_
         assert outcome == (([], 1) if is_keeper_late else ([0], 0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("drained", [0, 1])
 @virtual
 async def test_new_keeper_that_meets_a_draining_replica_holds_up_no_job(drained):

@@ -16,6 +16,8 @@ from tests.rigs.private import payloads, policy_text, quiet_config, take_all, vi
 from tests.rigs.waiting import until
 from tests.rigs.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 # --- poison ---------------------------------------------------------------------------------------
 
 

@@ -14,6 +14,8 @@ from tests.rigs.durable import KEYS, Shop
 from tests.rigs.private import drop_keys, virtual
 from tests.rigs.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 LARGE = PlumtreeConfig.lan(max_message_size=4 << 20)
 TOPICS = ["orders", "pay.*"]
 

@@ -23,6 +23,8 @@ from tests.rigs import clients, inside
 from tests.rigs.private import filter_frames, policy_text, quiet_config, virtual
 from tests.rigs.workers import Worker, publish, start
 
+pytestmark = pytest.mark.slow
+
 LARGE = PlumtreeConfig.lan(max_message_size=1 << 20)
 
 
@@ -150,7 +152,6 @@ async def test_replica_beyond_the_limit_stands_by(monkeypatch):
         assert sum(len(each.handled) for each in (first, second, third)) == 60
 
 
-@pytest.mark.slow
 @virtual
 async def test_other_topics_keep_the_state_compact_and_idle_streams_expire():
     async with cluster(1, config=quiet_config()) as net:

@@ -14,6 +14,8 @@ from tests.rigs.durable import KEYS, Shop
 from tests.rigs.private import filter_frames, virtual
 from tests.rigs.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 CONFIG = PlumtreeConfig()
 # With ten keys, this puts the messages of each key 0.6 s apart.
 INTERVAL_S = 0.06

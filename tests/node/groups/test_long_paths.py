@@ -15,6 +15,8 @@ from tests.rigs import inside
 from tests.rigs.durable import Shop
 from tests.rigs.private import filter_frames, policy_text, virtual
 
+pytestmark = pytest.mark.slow
+
 LARGE = PlumtreeConfig.lan(max_message_size=4 << 20)
 
 

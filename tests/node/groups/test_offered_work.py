@@ -16,6 +16,8 @@ from tests.rigs.durable import Shop, kept, offer, stream_of
 from tests.rigs.private import policy_text, virtual
 from tests.rigs.workers import Worker, start
 
+pytestmark = pytest.mark.slow
+
 DAY_S = 86_400
 
 

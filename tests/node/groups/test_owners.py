@@ -64,6 +64,7 @@ async def add_reader(net, policy, **options):
     return blue, await start(net, "g", "pay.eu", **options), sent
 
 
+@pytest.mark.slow
 @virtual
 async def test_new_reader_declines_the_backlog_and_does_not_overtake_it(tmp_path):
     (policy := tmp_path / "policy").write_text(policy_text("b"))
@@ -79,6 +80,7 @@ async def test_new_reader_declines_the_backlog_and_does_not_overtake_it(tmp_path
         assert not blue.losses + green.losses
 
 
+@pytest.mark.slow
 @virtual
 async def test_leaving_replica_works_off_what_the_other_has_declined(tmp_path):
     (policy := tmp_path / "policy").write_text(policy_text("b"))
@@ -91,6 +93,7 @@ async def test_leaving_replica_works_off_what_the_other_has_declined(tmp_path):
         assert not blue.losses + green.losses
 
 
+@pytest.mark.slow
 @virtual
 async def test_declined_messages_are_reported_when_their_holder_crashes(tmp_path):
     (policy := tmp_path / "policy").write_text(policy_text("b"))
@@ -102,6 +105,7 @@ async def test_declined_messages_are_reported_when_their_holder_crashes(tmp_path
         assert (green.losses, green.handled) == ({"group_dropped_declined": 40}, later)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", ["orders", "pay.eu"])
 @pytest.mark.parametrize("reason", ["validate", "max_message_size"])
 @virtual
@@ -126,6 +130,7 @@ async def test_message_that_its_owner_rejects_goes_to_the_next_replica(tmp_path,
         assert "group_dropped_declined" not in picky.losses
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["unordered", "fifo"])
 @pytest.mark.parametrize("delay_s", [0.3, 0.9, 1.5])
 @virtual
@@ -151,6 +156,7 @@ async def test_large_message_in_transit_is_handed_over(order, delay_s):
         assert set(old.losses + new.losses) <= {"chunks_dropped_past"}
 
 
+@pytest.mark.slow
 @virtual
 async def test_replica_that_starts_during_a_leave_gets_what_arrived_meanwhile():
     async with cluster(1) as net:
@@ -168,6 +174,7 @@ async def test_replica_that_starts_during_a_leave_gets_what_arrived_meanwhile():
         assert (sorted(handled), old.losses) == (sent, {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("joiner", ["w#2", "w#3", "w#4"])
 @virtual
 async def test_key_keeps_its_order_across_publishers(joiner):
@@ -184,6 +191,7 @@ async def test_key_keeps_its_order_across_publishers(joiner):
         assert handled == sent
 
 
+@pytest.mark.slow
 @virtual
 async def test_keys_that_differ_degrade_the_replicas_while_it_lasts(caplog):
     async with cluster(1) as net:
@@ -201,6 +209,7 @@ async def test_keys_that_differ_degrade_the_replicas_while_it_lasts(caplog):
         assert (sorted(set(handled)), new.node.health().reasons) == (sent, ())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [{"topic": ["orders", "returns"]}, {"key": one_key}])
 @virtual
 async def test_split_group_duplicates_and_is_degraded_while_it_lasts(change, caplog):
@@ -218,6 +227,7 @@ async def test_split_group_duplicates_and_is_degraded_while_it_lasts(change, cap
         assert new.node.health().reasons == ()
 
 
+@pytest.mark.slow
 @virtual
 async def test_member_that_may_not_be_a_replica_cannot_degrade_the_group():
     async with cluster(1) as net:
@@ -227,6 +237,7 @@ async def test_member_that_may_not_be_a_replica_cannot_degrade_the_group():
         assert billing.node.health().reasons == ()
 
 
+@pytest.mark.slow
 @virtual
 async def test_documented_way_to_change_the_key_handles_each_message_once():
     """The new release runs both groups, and the publisher then moves to the new topic."""
@@ -242,6 +253,7 @@ async def test_documented_way_to_change_the_key_handles_each_message_once():
         assert (sorted(handled), new.node.health().reasons) == (sent, ())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_seen_backlog", [False, True])
 @pytest.mark.parametrize("holder_crashes", [False, True])
 @virtual
@@ -284,6 +296,7 @@ async def begin_large_message(net, publisher, worker):
     return task
 
 
+@pytest.mark.slow
 @virtual
 async def test_late_chunks_of_a_dropped_message_do_not_delay_a_join():
     async with cluster(1, config=attrs.evolve(LARGE, message_cache_ttl=300)) as net:
@@ -297,6 +310,7 @@ async def test_late_chunks_of_a_dropped_message_do_not_delay_a_join():
         await asyncio.wait_for(start(net, "w#2"), 10.0)
 
 
+@pytest.mark.slow
 @virtual
 async def test_incomplete_message_of_a_crashed_publisher_does_not_delay_a_join():
     async with cluster(3, config=LARGE) as net:
@@ -309,6 +323,7 @@ async def test_incomplete_message_of_a_crashed_publisher_does_not_delay_a_join()
         await asyncio.wait_for(start(net, "w#2"), 10.0)
 
 
+@pytest.mark.slow
 @virtual
 async def test_new_reader_does_not_wait_for_the_key_of_a_finished_message(tmp_path):
     """The bundle is still forwarded, because it also has a public message."""
@@ -331,6 +346,7 @@ async def test_new_reader_does_not_wait_for_the_key_of_a_finished_message(tmp_pa
         await asyncio.wait_for(start(net, "g", topics, **ANY), 10.0)
 
 
+@pytest.mark.slow
 @virtual
 async def test_declined_message_waits_for_the_earlier_ones_that_the_decliner_runs():
     async with cluster(1) as net:
@@ -348,6 +364,7 @@ async def test_declined_message_waits_for_the_earlier_ones_that_the_decliner_run
         assert new.started
 
 
+@pytest.mark.slow
 @virtual
 async def test_new_reader_finishes_its_earlier_public_messages_under_steady_traffic(tmp_path):
     """The holder of the hidden messages waits for those, so they must not wait in turn."""
@@ -369,6 +386,7 @@ async def test_new_reader_finishes_its_earlier_public_messages_under_steady_traf
         assert_keys_in_order(handled, sent)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["leave", "crash", "drain and crash"])
 @virtual
 async def test_backlog_of_the_last_reader_is_reported_once_if_a_non_reader_stays(tmp_path, ending):
@@ -399,6 +417,7 @@ async def test_backlog_of_the_last_reader_is_reported_once_if_a_non_reader_stays
         assert survivor.losses + last.losses == {reason: 40}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_seen_backlog", [False, True])
 @pytest.mark.parametrize("is_restored", [False, True])
 @virtual
@@ -430,6 +449,7 @@ async def test_holder_that_loses_read_keeps_its_backlog_and_delays_no_other_repl
         assert green.losses["group_dropped_declined"] == (0 if is_restored else 39)
 
 
+@pytest.mark.slow
 @virtual
 async def test_last_replica_does_not_overtake_a_large_message_that_arrives_as_it_stops():
     async with cluster(1, config=LARGE) as net:
@@ -458,6 +478,7 @@ async def test_dropped_chunks_of_a_message_that_the_group_has_are_not_late():
             assert feed.late == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_seen_backlog", [False, True])
 @virtual
 async def test_topic_that_the_holder_may_not_read_leaves_the_order_of_others_intact(
@@ -485,6 +506,7 @@ async def test_topic_that_the_holder_may_not_read_leaves_the_order_of_others_int
         assert green.started
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("durable", "count"), [(False, 40), (True, 0)])
 @virtual
 async def test_non_reader_reports_a_backlog_at_most_once_and_not_if_it_is_kept(

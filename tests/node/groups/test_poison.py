@@ -12,6 +12,8 @@ from plumtree_quic.testing import cluster
 from tests.rigs.private import take_all, virtual
 from tests.rigs.workers import Worker, publish, sleeps, start
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(("dead_letter", "keeps_its_name"), [(None, True), ("failed", False)])
 @virtual

@@ -10,6 +10,8 @@ from plumtree_quic.testing import cluster
 from tests.rigs.private import filter_frames, take_all, virtual
 from tests.rigs.workers import Losses, one_key, publish, sleeps, start
 
+pytestmark = pytest.mark.slow
+
 
 async def publishes_late(worker, message):
     await asyncio.sleep(7.5)

@@ -13,6 +13,8 @@ from plumtree_quic.testing import cluster
 from tests.rigs.private import payloads, quiet_config, take_all, virtual
 from tests.rigs.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 MAX_DELAY_S = 120
 
 

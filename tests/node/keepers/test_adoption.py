@@ -13,6 +13,8 @@ from tests.rigs.durable import kept, logged, number_of
 from tests.rigs.instances import ADOPTED_S, instances, stop
 from tests.rigs.private import policy_text, virtual
 
+pytestmark = pytest.mark.slow
+
 DRAIN_S = 15
 EXPIRED_S = 400
 
@@ -366,7 +368,6 @@ async def test_corrupt_declaration_is_reported_until_the_group_is_declared(tmp_p
 
 
 @pytest.mark.parametrize("topics", ["orders", None], ids=["declared", "undeclared"])
-@pytest.mark.slow
 def test_no_job_is_lost_whichever_write_is_the_last(tmp_path, monkeypatch, topics):
     monkeypatch.setattr(transfer, "BATCH_MESSAGES", 2)
 

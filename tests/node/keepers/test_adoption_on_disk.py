@@ -49,6 +49,7 @@ def markers(tmp_path):
     return sorted(path.parent.name for path in tmp_path.rglob("outbox"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("instance", ["auto", None])
 async def test_only_an_instance_with_work_stays_marked(tmp_path, make_web, instance):
     assert markers(tmp_path) == ["worker-2"]
@@ -58,6 +59,7 @@ async def test_only_an_instance_with_work_stays_marked(tmp_path, make_web, insta
     assert markers(tmp_path) == (["state"] if instance else [])
 
 
+@pytest.mark.slow
 async def test_returning_instance_interrupts_the_adoption(tmp_path, make_web, monkeypatch):
     read = SiblingOutbox.read
     is_halfway = asyncio.Event()
@@ -77,6 +79,7 @@ async def test_returning_instance_interrupts_the_adoption(tmp_path, make_web, mo
             assert (jobs(first), jobs(second)) == (JOBS // 2, JOBS // 2)
 
 
+@pytest.mark.slow
 async def test_shutdown_releases_the_sibling(tmp_path, make_web, monkeypatch):
     is_reading = asyncio.Event()
 
@@ -95,6 +98,7 @@ async def test_shutdown_releases_the_sibling(tmp_path, make_web, monkeypatch):
         await until(lambda: jobs(web) == JOBS)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 async def test_child_that_is_forked_during_adoption_keeps_no_lock(make_web, monkeypatch):
     read = SiblingOutbox.read
@@ -125,6 +129,7 @@ async def test_child_that_is_forked_during_adoption_keeps_no_lock(make_web, monk
             os.waitpid(child, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["messages.db", "outbox"])
 async def test_damaged_sibling_is_reported_until_it_is_repaired(tmp_path, make_web, caplog, name):
     path = tmp_path / "state/worker-2" / name

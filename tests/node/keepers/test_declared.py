@@ -34,6 +34,8 @@ from tests.rigs.effects import shows_effect_of
 from tests.rigs.private import policy_text, quiet_config, virtual
 from tests.rigs.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 DAY_S = 86_400
 
 

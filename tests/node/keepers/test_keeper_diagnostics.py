@@ -10,6 +10,8 @@ from plumtree_quic.testing import cluster
 from tests.rigs.durable import Shop, logged, problems, refusal
 from tests.rigs.private import virtual
 
+pytestmark = pytest.mark.slow
+
 STILL_KEPT = "this node still keeps it"
 CONFIG = PlumtreeConfig.lan(message_cache_ttl=30, max_message_size=1 << 20)
 

@@ -24,6 +24,8 @@ from tests.rigs.durable import Shop, kept, key_of, logged, offer, problems, refu
 from tests.rigs.private import policy_text, virtual
 from tests.rigs.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 
 async def start_impostor(net, name="evil", *, is_reachable=True, **options):
     node = net.node(name)

@@ -25,6 +25,8 @@ from tests.rigs.durable import Shop, kept, key_of, logged, problems, refusal
 from tests.rigs.private import drop_keys, policy_text, quiet_config, take_all, virtual
 from tests.rigs.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def private(tmp_path):
@@ -65,7 +67,6 @@ async def test_idle_group_causes_no_calls(monkeypatch):
 
 
 @pytest.mark.parametrize("keeper", ["publisher", "archive"])
-@pytest.mark.slow
 @virtual
 async def test_private_and_large_messages_outlive_an_outage(keeper, private):
     config = quiet_config(max_message_size=1 << 20)
@@ -267,7 +268,6 @@ async def test_poison_is_found_when_the_only_replica_is_also_the_publisher():
         assert (len(crashes), set(map(int, handled))) == (3, set(range(8)) - {3})
 
 
-@pytest.mark.slow
 @virtual
 async def test_partition_between_keeper_and_replica_is_no_crash():
     async with cluster(1) as net:

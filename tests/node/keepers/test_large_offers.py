@@ -24,6 +24,7 @@ async def recover(net, count, padding, topic="orders", call_s=0.0):
     return shop
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", ["orders", "pay.private"])
 @pytest.mark.parametrize(("count", "padding"), [(2, 3_000_000), (200, 30_000)])
 @virtual
@@ -45,6 +46,7 @@ async def test_large_page_does_not_overflow_a_small_backlog():
         assert (shop.missing, shop.repeats, shop.is_ordered, +shop.losses) == ([], 0, True, {})
 
 
+@pytest.mark.slow
 @virtual
 async def test_message_that_exceeds_the_backlog_is_reported_and_does_not_block_later_ones():
     config = PlumtreeConfig.lan(max_message_size=4 << 20, group_max_bytes=500_000)

@@ -12,6 +12,8 @@ from tests.rigs.durable import Shop, kept, key_of
 from tests.rigs.private import virtual
 from tests.rigs.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("delay_s", [1.0, OUTAGE_S])
 @pytest.mark.parametrize("is_finished", [True, False], ids=["finished", "abandoned"])

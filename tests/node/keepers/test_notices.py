@@ -22,6 +22,8 @@ from tests.rigs.site import ALLOW_ALL, Site
 from tests.rigs.waiting import until
 from tests.rigs.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 SHORT_CACHE = PlumtreeConfig.lan(message_cache_ttl=10)
 
 

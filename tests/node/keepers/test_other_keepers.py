@@ -51,6 +51,7 @@ async def recover(shop):
     return shop.missing, shop.repeats, +shop.losses
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_to_expire", ["web", "archive"])
 @virtual
 async def test_message_that_expires_at_one_keeper_is_not_lost(first_to_expire):
@@ -63,6 +64,7 @@ async def test_message_that_expires_at_one_keeper_is_not_lost(first_to_expire):
         assert kept(shop.web).pending == kept(archive).pending == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_to_stop", ["web", "archive"])
 @virtual
 async def test_keeper_that_stops_leaves_its_messages_to_another(first_to_stop):
@@ -75,6 +77,7 @@ async def test_keeper_that_stops_leaves_its_messages_to_another(first_to_stop):
         assert await recover(shop) == ([], 0, {})
 
 
+@pytest.mark.slow
 @virtual
 async def test_claim_can_span_several_calls():
     async with cluster(0) as net:
@@ -86,6 +89,7 @@ async def test_claim_can_span_several_calls():
         assert await recover(shop) == ([], 0, {})
 
 
+@pytest.mark.slow
 @virtual
 async def test_claim_outlasts_a_restart_of_its_keeper(disk):
     async with cluster(0) as net:
@@ -99,6 +103,7 @@ async def test_claim_outlasts_a_restart_of_its_keeper(disk):
         assert await recover(shop) == ([], 0, {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fate", ["crashes", "stops", "evicts it"])
 @virtual
 async def test_loss_is_reported_once_the_other_keeper_loses_the_message_too(fate):
@@ -125,6 +130,7 @@ async def test_keepers_that_stop_together_do_not_rely_on_each_other():
         assert shop.losses["kept_abandoned"] >= COUNT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("why", ["never got them", "is not named", "may not relay", "is older"])
 @pytest.mark.parametrize("reason", ["kept_expired", "kept_abandoned"])
 @virtual
@@ -142,6 +148,7 @@ async def test_loss_is_reported_if_the_other_keeper_cannot_help(why, reason, tmp
         assert shop.losses[reason] == COUNT
 
 
+@pytest.mark.slow
 @virtual
 async def test_keeper_answers_only_the_publisher_and_only_about_the_same_group():
     async with cluster(1) as net:
@@ -163,6 +170,7 @@ async def test_keeper_answers_only_the_publisher_and_only_about_the_same_group()
             await held(shop.web, target=net[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keeper", ["web", "archive"])
 @pytest.mark.parametrize("replica_count", [1, 3])
 @virtual
@@ -185,6 +193,7 @@ async def test_last_replicas_report_nothing_that_a_restarted_keeper_has(
         assert await recover(shop) == ([], 0, {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("may_read", [False, True])
 @virtual
 async def test_keeper_claims_private_jobs_only_with_their_key(may_read, tmp_path):
@@ -197,6 +206,7 @@ async def test_keeper_claims_private_jobs_only_with_their_key(may_read, tmp_path
         assert +shop.losses == ({} if may_read else {"kept_abandoned": COUNT})
 
 
+@pytest.mark.slow
 @virtual
 async def test_keeper_does_not_claim_a_job_that_lacks_a_chunk():
     async with cluster(0, config=PlumtreeConfig.lan(max_message_size=1 << 20)) as net:

@@ -9,6 +9,8 @@ from plumtree_quic.testing import cluster
 from tests.rigs.durable import Shop, number_of
 from tests.rigs.private import payloads, take_all, virtual
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(("is_same_name", "count"), [(True, 1), (False, 1), (False, 2)])
 @virtual

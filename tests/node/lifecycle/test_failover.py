@@ -11,10 +11,10 @@ from plumtree_quic import LinkError, NoHandler
 from plumtree_quic.node.rpc.routing import NO_HANDLER_WAIT_S
 from plumtree_quic.testing import cluster
 from tests.rigs.lifecycle import in_virtual_time, pair, start
-from tests.rigs.marks import rest_slow
 
 
-@pytest.mark.parametrize(("delay_s", "loss"), rest_slow([(0.01, 0.05), (0.0, 0.0), (0.05, 0.0)]))
+@pytest.mark.slow
+@pytest.mark.parametrize(("delay_s", "loss"), [(0.01, 0.05), (0.0, 0.0), (0.05, 0.0)])
 @in_virtual_time
 async def test_rolling_restarts_fail_no_request(delay_s, loss):
     runs, numbers, is_done = collections.Counter(), itertools.count(), False

@@ -18,7 +18,6 @@ from plumtree_quic.admin.server import AdminServer
 from plumtree_quic.config import Settings
 from tests.rigs.http import http_request
 from tests.rigs.lifecycle import events
-from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import node
 from tests.rigs.relay import free_port
 from tests.rigs.waiting import SPARE_HOST, WAIT_S, until
@@ -99,7 +98,8 @@ def outcome(process):
     return (*process.communicate(timeout=WAIT_S), process.returncode)
 
 
-@pytest.mark.parametrize("how", rest_slow(["signal", "command"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["signal", "command"])
 async def test_run_serves_admin_endpoints_and_lets_main_clean_up(environ, how):
     with program(environ, FOREVER) as process:
         assert process.stdout.readline() == "running\n"

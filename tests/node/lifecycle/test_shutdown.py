@@ -62,6 +62,7 @@ async def test_subscriber_can_publish_request_and_ack_during_shutdown(kind, orde
             assert billed == receipts == orders
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_backlog_exceeding_the_timeout_stops_between_two_calls(caplog):
     billed, store = [], MemoryStore()
@@ -105,7 +106,8 @@ async def test_steady_stream_does_not_prolong_the_shutdown():
         publishing.cancel()
 
 
-@pytest.mark.parametrize("order", rest_slow(["fifo", "unordered"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("order", ["fifo", "unordered"])
 @in_virtual_time
 async def test_subscriber_without_acks_resumes_from_the_store(order):
     received, store, sent = [], MemoryStore(), 0
@@ -178,6 +180,7 @@ async def test_subscribers_still_receive_messages_after_drain():
         assert len(received) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cleanup_s", [0, 60])
 @in_virtual_time
 async def test_stuck_work_and_a_silent_peer_fit_in_the_timeout(caplog, cleanup_s):
@@ -224,6 +227,7 @@ async def test_shutdown_without_leave_logs_the_unsent_bytes(caplog):
     assert "bytes unsent" in events(caplog, "node.unsent")[0]
 
 
+@pytest.mark.slow
 async def test_anyio_cannot_cancel_the_shutdown():
     received, sent = [], asyncio.Event()
 
@@ -355,6 +359,7 @@ async def test_shutdown_waits_for_the_handler_that_spawned_it():
         await stopping[0]
 
 
+@pytest.mark.slow
 async def test_shutdown_waits_for_the_thread_that_spawned_it():
     """Runs in real time, because the virtual clock does not wait for a thread that has a task."""
     loop, published = asyncio.get_running_loop(), []

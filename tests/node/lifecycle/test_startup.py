@@ -55,10 +55,12 @@ def observe(tmp_path):
     return observe
 
 
+@pytest.mark.slow
 def test_self_tests_run_in_a_thread(observe):
     assert observe() >= {"self_test", "run_self_test"}
 
 
+@pytest.mark.slow
 def test_host_name_and_memory_store_are_prepared_in_a_thread(observe):
     steps = observe(
         "tracer", listen="localhost:0", engine="aioquic", storage__enabled="true", crl="ca.crl"
@@ -66,6 +68,7 @@ def test_host_name_and_memory_store_are_prepared_in_a_thread(observe):
     assert "resolve localhost" in steps
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
 def test_admin_servers_are_imported_in_a_thread(observe, loop):
     steps = observe(

@@ -14,6 +14,8 @@ from tests.rigs.map_policies import NAME, nodes_in
 from tests.rigs.private import policy_text, virtual
 from tests.rigs.site import ALLOW_ALL
 
+pytestmark = pytest.mark.slow
+
 DENY_W = ALLOW_ALL + '[[deny]]\nidentities = ["/node/w"]\nmay = ["publish"]\n'
 DENY_R = '[[deny]]\nidentities = ["/node/r"]\nmay = ["publish"]\n'
 

@@ -3,8 +3,12 @@
 import asyncio
 import time
 
+import pytest
+
 from tests.rigs.map_policies import nodes_in
 from tests.rigs.private import policy_text, virtual
+
+pytestmark = pytest.mark.slow
 
 WITH_X = policy_text("wax")
 WITHOUT_X = policy_text("wa")

@@ -21,6 +21,7 @@ def failing(code):
     return fail
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", [errno.EMFILE, errno.EACCES, errno.EIO])
 @virtual
 async def test_unreadable_map_is_kept_and_loaded_later(code, monkeypatch, caplog):

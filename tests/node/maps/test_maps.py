@@ -43,6 +43,7 @@ def test_idle_map_adds_little_traffic():
     assert with_map < 1.1 * without
 
 
+@pytest.mark.slow
 @virtual
 async def test_joiner_is_not_ready_until_it_has_the_values_of_a_crashed_writer():
     async with fleet_of("w1", "w2") as fleet:
@@ -69,6 +70,7 @@ async def test_key_can_be_deleted_while_the_map_is_being_iterated():
         assert (list(items), list(values)) == ([("b", b"2")], [b"2"])
 
 
+@pytest.mark.slow
 @virtual
 async def test_map_survives_the_replacement_of_all_nodes_and_a_full_restart():
     async with fleet_of("w0") as fleet:
@@ -85,6 +87,7 @@ async def test_map_survives_the_replacement_of_all_nodes_and_a_full_restart():
         assert fleet.file("w3").stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.slow
 @virtual
 async def test_sides_of_a_long_partition_merge_key_by_key():
     async with fleet_of("w1", "w2", "r1") as fleet:
@@ -100,6 +103,7 @@ async def test_sides_of_a_long_partition_merge_key_by_key():
         assert await fleet.agree({"left": b"2", "both": b"3"}) is not None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skew_s", [50.0, 3_600.0])
 @virtual
 async def test_later_write_wins_against_a_clock_that_is_ahead(skew_s):
@@ -113,6 +117,7 @@ async def test_later_write_wins_against_a_clock_that_is_ahead(skew_s):
         assert await fleet.agree({"key": b"late"}) is not None
 
 
+@pytest.mark.slow
 @virtual
 async def test_entry_from_the_future_degrades_health_until_it_is_rewritten():
     async with fleet_of("w1", "w2", "w3", "r1") as fleet:
@@ -191,6 +196,7 @@ async def test_failing_disk_fails_the_put_and_shows_in_health():
         assert "map 'flags' is not saved" in fleet.nodes["w1"].health().reasons[0]
 
 
+@pytest.mark.slow
 @virtual
 async def test_without_a_writer_only_a_reader_with_a_file_is_loaded():
     async with fleet_of("w1", "r1") as fleet:
@@ -207,6 +213,7 @@ async def test_without_a_writer_only_a_reader_with_a_file_is_loaded():
         assert fleet.nodes["r2"].readiness() == ()
 
 
+@pytest.mark.slow
 @virtual
 async def test_writer_that_reaches_no_seed_does_not_start_an_empty_map():
     async with fleet_of("w1") as fleet:
@@ -218,6 +225,7 @@ async def test_writer_that_reaches_no_seed_does_not_start_an_empty_map():
         assert late == {"key": b"on"}
 
 
+@pytest.mark.slow
 @pytest.mark.threat("policy")
 @virtual
 async def test_reader_cannot_change_other_copies():
@@ -234,6 +242,7 @@ async def test_reader_cannot_change_other_copies():
         assert fleet.nodes["r2"].health().reasons == ()
 
 
+@pytest.mark.slow
 @virtual
 async def test_values_of_a_revoked_writer_stay_but_its_changes_stop():
     async with fleet_of("w1", "w2") as fleet:
@@ -349,6 +358,7 @@ async def test_overfull_copy_reports_it(monkeypatch):
         assert "map 'flags' is full" in b.health().reasons[0]
 
 
+@pytest.mark.slow
 def test_blocking_node_and_what_operators_see(capsys):
     with cluster(2) as net:
         left, right = (node.shared_map("flags") for node in net)

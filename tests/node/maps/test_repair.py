@@ -97,6 +97,7 @@ def test_changes_in_flight_neither_hide_nor_feign_divergence():
     assert not busy.has_diverged
 
 
+@pytest.mark.slow
 @virtual
 async def test_divergence_is_reported_while_another_key_changes_and_ends_with_a_write():
     async with fleet_of("w1", "r1") as fleet:
@@ -114,6 +115,7 @@ async def test_divergence_is_reported_while_another_key_changes_and_ends_with_a_
         assert fleet.nodes["r1"].health().reasons == ()
 
 
+@pytest.mark.slow
 @virtual
 async def test_restoring_the_values_ends_divergence_although_writers_lack_a_tombstone():
     async with fleet_of("w1", "r1") as fleet:

@@ -48,6 +48,7 @@ async def answer(_request):
     return b"elsewhere"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"order": "fifo"}, {"concurrency": 4}, {"group": "g"}])
 @virtual
 async def test_messages_are_kept_until_the_map_has_loaded(options):
@@ -111,6 +112,7 @@ async def test_request_any_goes_elsewhere_and_a_direct_request_is_queued(monkeyp
         assert await peer.request_any(b"", handler="late") == b"elsewhere"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_loaded", [True, False])
 @virtual
 async def test_waiting_replica_does_not_hold_up_its_group(is_loaded):
@@ -137,6 +139,7 @@ async def test_waiting_replica_does_not_hold_up_its_group(is_loaded):
         assert not any(node._lifecycle.groups.stats().values())
 
 
+@pytest.mark.slow
 @virtual
 async def test_wait_ends_after_ten_seconds_and_degrades_health_until_the_map_loads(caplog):
     async with without_writer() as (fleet, peer):
@@ -165,6 +168,7 @@ async def test_nothing_waits_without_seeds_or_for_a_map_opened_later():
             assert time.monotonic() - started_at < 0.1
 
 
+@pytest.mark.slow
 @virtual
 async def test_lifespan_waits_again_after_a_restart():
     async with fleet_of("w1") as fleet:
@@ -175,6 +179,7 @@ async def test_lifespan_waits_again_after_a_restart():
                 assert flags["key"] == value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3])
 @virtual
 async def test_first_nodes_of_a_cluster_load_their_maps_together(count):
@@ -191,6 +196,7 @@ async def test_first_nodes_of_a_cluster_load_their_maps_together(count):
         await asyncio.gather(*map(serve, environs))
 
 
+@pytest.mark.slow
 @virtual
 async def test_shutdown_during_the_wait_fails_lifespan_and_reports_what_was_kept(caplog):
     async with without_writer() as (fleet, peer):
@@ -212,6 +218,7 @@ async def test_shutdown_during_the_wait_fails_lifespan_and_reports_what_was_kept
         assert not {"subscriber.error", "handler.error"}.intersection(events(caplog))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_survivor", [False, True])
 @pytest.mark.parametrize("name", ["w2", "r1"])
 @virtual
@@ -229,6 +236,7 @@ async def test_saved_map_loads_within_five_seconds_while_its_writer_is_down(name
         assert await fleet.agree({"key": b"new"}) is not None
 
 
+@pytest.mark.slow
 def test_blocking_node_runs_its_handler_only_once_the_map_has_loaded():
     with cluster(1) as net:
         node = net.node("web")
@@ -287,6 +295,7 @@ async def start_writers(fleet, count):
     await fleet.maps["last"].put("color", b"red")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_file", [False, True])
 @virtual
 async def test_unreachable_writers_do_not_add_up_their_timeouts(has_file, caplog):
@@ -303,6 +312,7 @@ async def test_unreachable_writers_do_not_add_up_their_timeouts(has_file, caplog
         assert "shared_map.not_loaded" not in events(caplog)
 
 
+@pytest.mark.slow
 @virtual
 async def test_writer_does_not_start_an_empty_map_while_the_others_are_unreachable():
     async with fleet_of() as fleet, fleet.net.node("hub", policy=fleet.policy):

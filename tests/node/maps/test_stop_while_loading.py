@@ -9,6 +9,8 @@ from tests.node.maps.test_startup import events, make_node, recorder, without_wr
 from tests.rigs.map_fleet import fleet_of
 from tests.rigs.private import virtual
 
+pytestmark = pytest.mark.slow
+
 
 @virtual
 async def test_drain_rejects_queued_requests_instead_of_running_them_afterwards():

@@ -20,7 +20,6 @@ from plumtree_quic.proto.effects import (
     MemberUpdated,
 )
 from plumtree_quic.testing import cluster, run_in_virtual_time
-from tests.rigs.marks import rest_slow
 
 A = "spiffe://test/node/a"
 
@@ -68,13 +67,11 @@ def test_absence_threshold_is_shorter_than_the_repair_window():
     assert ABSENCE_THRESHOLD_S < REPAIR_WINDOW_S
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("nodes", "partition_s", "got", "expects_gap"),
     # In a larger cluster, an isolated node's local health drops, so it suspects the others later.
-    rest_slow(
-        [(3, 5, [b"x"], False), (3, 45, [], True), (8, 5, [b"x"], False), (8, 32, [], True)],
-        quick=2,
-    ),
+    [(3, 5, [b"x"], False), (3, 45, [], True), (8, 5, [b"x"], False), (8, 32, [], True)],
 )
 def test_partitioned_subscriber_gets_the_message_or_a_gap(nodes, partition_s, got, expects_gap):
     async def scenario():

@@ -97,6 +97,7 @@ async def test_timeout_error_reports_how_many_messages_were_sent(pki):
         assert [each.payload for each in await collect(messages, 1)] == [b"last"]
 
 
+@pytest.mark.slow
 async def test_coverage_requires_every_message_of_the_call(pki):
     """The call has more messages than one coverage query can include."""
     async with cluster(pki, "abc") as (a, b, c):

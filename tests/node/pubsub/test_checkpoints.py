@@ -24,6 +24,8 @@ from tests.node.pubsub.test_repeated_outages import leave, publish, start_servic
 from tests.rigs import inside
 from tests.rigs.private import drop_keys, filter_frames, virtual
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("is_seed", [False, True])
 def test_peer_that_catches_up_during_the_outage_causes_no_duplicates(is_seed):

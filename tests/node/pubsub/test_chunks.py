@@ -65,6 +65,7 @@ def chunks():
     return ChunkBuffer(UNIT, timeout_s=10.0)
 
 
+@pytest.mark.slow
 @given(
     messages=st.lists(
         st.tuples(st.sampled_from((A, B, C)), st.integers(2, 9), st.integers(100, 2_000)),

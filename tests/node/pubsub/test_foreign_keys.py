@@ -12,6 +12,8 @@ from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.private import drop_keys, filter_frames, payloads, policy_text, take_all, virtual
 
+pytestmark = pytest.mark.slow
+
 CONFIG = PlumtreeConfig.lan(max_message_size=1 << 20)
 WAIT_S = CONFIG.message_cache_ttl + 15
 DURABLE = {"name": "log", "ack": "manual"}

@@ -15,6 +15,8 @@ from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.private import drop_keys, policy_text, virtual
 
+pytestmark = pytest.mark.slow
+
 LARGE = bytes(range(256)) * (8 << 10)
 CONFIG = PlumtreeConfig.lan(max_message_size=len(LARGE))
 POLICY = Policy.from_toml(policy_text("rs"), "policy", NodeId("spiffe://test/node/h"))

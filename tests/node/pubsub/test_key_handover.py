@@ -133,6 +133,7 @@ async def offer(sender, receiver, *keys):
     return len(reply.key_ids)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topic", "payload"),
     [("pay.in.eu", b"4.20"), ("pay.in.eu", bytes(200_000)), ("news", b"public")],
@@ -154,6 +155,7 @@ async def test_dead_letter_survives_successive_deploys(service, topic, payload):
         assert not site.warnings()
 
 
+@pytest.mark.slow
 @virtual
 async def test_inherited_key_outlasts_the_retention_of_a_reader_without_a_store(service):
     async with service() as site:
@@ -182,6 +184,7 @@ async def test_handover_does_not_extend_the_life_of_a_key(service):
         assert third.stats()["topic_keys"] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_own_keys", [256, 0], ids=["several pages", "shared key"])
 @virtual
 async def test_letters_of_many_topics_are_handed_over(service, monkeypatch, max_own_keys):
@@ -201,6 +204,7 @@ def test_largest_key_fits_in_a_frame():
     assert len(pack_key_handover(KeyHandover((key,)))) + 1_024 < MAX_CONTROL_FRAME_BYTES
 
 
+@pytest.mark.slow
 @pytest.mark.threat("policy")
 @virtual
 async def test_key_is_sent_only_to_members_that_the_release_rule_admits(service):
@@ -216,6 +220,7 @@ async def test_key_is_sent_only_to_members_that_the_release_rule_admits(service)
         assert list(map(len, frames)) == [0, 0, 0, 0, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.threat("policy")
 @virtual
 async def test_key_is_taken_only_if_both_ends_may_read_it(service):
@@ -237,6 +242,7 @@ async def test_key_is_taken_only_if_both_ends_may_read_it(service):
         assert [each.stats()["topic_keys"] for each in (web, reader)] == [0, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.threat("policy")
 @virtual
 async def test_invented_keys_displace_no_others(service, monkeypatch):
@@ -256,6 +262,7 @@ async def test_invented_keys_displace_no_others(service, monkeypatch):
         assert await offer(hostile, heir, *(invent("hr.failed") for _ in range(50))) == 1
 
 
+@pytest.mark.slow
 @virtual
 async def test_last_reader_warns_without_delay(service):
     async with service() as site:
@@ -264,6 +271,7 @@ async def test_last_reader_warns_without_delay(service):
         assert "'pay.failed' (1 keys)" in warning
 
 
+@pytest.mark.slow
 @virtual
 async def test_last_reader_with_a_durable_store_does_not_warn(service):
     class Disk(MemoryStore):
@@ -274,6 +282,7 @@ async def test_last_reader_with_a_durable_store_does_not_warn(service):
         assert not site.warnings()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_heir", [True, False])
 @virtual
 async def test_readers_that_stop_together_do_not_rely_on_each_other(service, has_heir):
@@ -288,6 +297,7 @@ async def test_readers_that_stop_together_do_not_rely_on_each_other(service, has
         assert await site.read_letters() == [b"4.20"] * has_heir
 
 
+@pytest.mark.slow
 @virtual
 async def test_reader_takes_no_keys_once_it_has_handed_over_its_own(service):
     async with service() as site:
@@ -298,6 +308,7 @@ async def test_reader_takes_no_keys_once_it_has_handed_over_its_own(service):
         assert len(site.warnings()) == 1
 
 
+@pytest.mark.slow
 @virtual
 async def test_shutdown_without_leave_hands_over(service):
     async with service() as site:
@@ -307,6 +318,7 @@ async def test_shutdown_without_leave_hands_over(service):
         assert await site.read_letters() == [b"4.20"]
 
 
+@pytest.mark.slow
 @virtual
 async def test_reader_without_a_link_is_dialed(service, monkeypatch):
     async with service() as site:
@@ -325,6 +337,7 @@ async def test_reader_without_a_link_is_dialed(service, monkeypatch):
         assert inherited_count(heir) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_other", [True, False])
 @virtual
 async def test_silent_reader_does_not_hold_up_the_shutdown(service, has_other):
@@ -337,6 +350,7 @@ async def test_silent_reader_does_not_hold_up_the_shutdown(service, has_other):
         assert len(site.warnings()) == (not has_other)
 
 
+@pytest.mark.slow
 @virtual
 async def test_older_reader_gets_no_handover(service):
     async with service() as site:
@@ -349,6 +363,7 @@ async def test_older_reader_gets_no_handover(service):
         assert len(site.warnings()) == 1
 
 
+@pytest.mark.slow
 @virtual
 async def test_inherited_key_releases_a_waiting_letter(service):
     async with service() as site:

@@ -38,6 +38,7 @@ async def publishing(publisher):
     await asyncio.gather(task, return_exceptions=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("packet_engine", ["auto"], indirect=True)
 @virtual
 async def test_health_names_a_lagging_member_until_it_catches_up(pki, monkeypatch):
@@ -75,6 +76,7 @@ async def left_behind(publisher, member, monkeypatch):
         yield
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("packet_engine", ["auto"], indirect=True)
 @virtual
 async def test_idle_publisher_recovers_once_the_missed_messages_have_expired(pki, monkeypatch):
@@ -85,6 +87,7 @@ async def test_idle_publisher_recovers_once_the_missed_messages_have_expired(pki
         assert (a.health().reasons, a.stats()["members_behind"]) == ((), 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("packet_engine", ["auto"], indirect=True)
 @virtual
 async def test_member_that_lagged_twice_is_not_reported_while_it_keeps_up(pki, monkeypatch):

@@ -24,10 +24,11 @@ from plumtree_quic.driver.publish.publisher import CHUNK_BYTES
 from plumtree_quic.messages.link import Lane
 from tests.rigs import inside, nodes
 from tests.rigs.byzantine import build_malformed as build_spoiled
-from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import RecordingDelegate, behind_relay, cluster, collect, joined, running
 from tests.rigs.relay import Faults, Relay
 from tests.rigs.waiting import WAIT_S, until
+
+pytestmark = pytest.mark.slow
 
 MIB = 1 << 20
 LARGE = PlumtreeConfig.lan(max_message_size=17 * MIB)
@@ -67,7 +68,7 @@ async def wait_for_chunks(receiver, chunk_count):
     )
 
 
-@pytest.mark.parametrize("size", rest_slow([65_537, 4 * MIB]))
+@pytest.mark.parametrize("size", [65_537, 4 * MIB])
 async def test_large_message_arrives_once_and_intact_among_small_ones(pki, size):
     async with cluster(pki, "abc", LARGE) as (a, b, c):
         unordered, ordered, own = b.subscribe(), c.subscribe(order="fifo"), a.subscribe(own=True)
@@ -160,7 +161,6 @@ async def test_timeout_applies_to_queued_and_in_progress_large_messages(pki):
         assert [each.payload for each in got] == [data(MIB), b"after"]
 
 
-@pytest.mark.slow
 async def test_full_bulk_lane_does_not_block_the_gossip_lane(pki):
     async with cluster(pki, "abc", LARGE) as (a, b, c):
         # b grants a and c no more credit on the bulk lane.
@@ -219,7 +219,6 @@ async def test_origin_paces_its_chunks(pki):
         assert largest <= LARGE.lane_window
 
 
-@pytest.mark.slow
 async def test_large_message_survives_10_percent_packet_loss(pki):
     async with (
         Relay(seed=4) as relay,
@@ -357,7 +356,7 @@ async def test_malformed_chunk_drops_the_message(pki, monkeypatch):
         assert b.stats()["bundles_malformed"] == 1
 
 
-@pytest.mark.parametrize("with_small", rest_slow([True, False]))
+@pytest.mark.parametrize("with_small", [True, False])
 async def test_origin_crash_mid_message_leaves_one_gap_and_loses_nothing_else(
     pki, tmp_path, with_small
 ):
@@ -391,7 +390,7 @@ async def test_origin_crash_mid_message_leaves_one_gap_and_loses_nothing_else(
             assert b.stats()["strikes"] == 0
 
 
-@pytest.mark.parametrize("order", rest_slow(["fifo", "unordered"]))
+@pytest.mark.parametrize("order", ["fifo", "unordered"])
 async def test_store_backed_subscription_survives_a_restart_mid_message(pki, tmp_path, order):
     def make_b():
         return node(pki, "b", SqliteStore(tmp_path / "b.db"))
@@ -415,7 +414,7 @@ async def test_store_backed_subscription_survives_a_restart_mid_message(pki, tmp
             assert b.stats()["chunks_dropped_past"] == 0
 
 
-@pytest.mark.parametrize("ack", rest_slow(["manual", "auto"]))
+@pytest.mark.parametrize("ack", ["manual", "auto"])
 async def test_restart_mid_message_delivers_it_once(pki, tmp_path, ack):
     def make_b():
         return node(pki, "b", SqliteStore(tmp_path / "b.db"))

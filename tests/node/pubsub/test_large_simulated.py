@@ -85,6 +85,7 @@ def withhold_chunks(server, is_withheld):
     return lambda: vars(driver).pop("_send")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed_is_old", [False, True])
 def test_replay_through_a_seed_with_a_partial_message_reports_no_loss(seed_is_old):
     """The seed is still replaying too. Release 0.2.0 then marks only its own chunks as history."""

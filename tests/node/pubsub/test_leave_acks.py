@@ -18,6 +18,8 @@ from tests.node.pubsub.test_graceful import (
 )
 from tests.rigs.private import drop_keys, virtual
 
+pytestmark = pytest.mark.slow
+
 
 @readers
 @pytest.mark.parametrize("is_cut_off", [False, True], ids=["one peer is cut off", "all are"])

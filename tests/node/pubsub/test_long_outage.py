@@ -7,6 +7,8 @@ import pytest
 from plumtree_quic import Gap, LocalProtocolError, MemoryStore, PlumtreeConfig
 from plumtree_quic.testing import cluster, run_in_virtual_time
 
+pytestmark = pytest.mark.slow
+
 CONFIG = PlumtreeConfig.lan(message_cache_ttl=10)
 RETENTION_S = 10
 FORGOTTEN_S = 1_000

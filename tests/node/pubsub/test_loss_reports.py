@@ -8,6 +8,8 @@ import pytest
 from plumtree_quic import Delegate, MemoryStore, PlumtreeConfig
 from plumtree_quic.testing import cluster, run_in_virtual_time
 
+pytestmark = pytest.mark.slow
+
 CONFIG = PlumtreeConfig.lan(max_message_size=1 << 20)
 TTL_S = CONFIG.message_cache_ttl
 LARGE = random.Random(1).randbytes(70_000)

@@ -12,9 +12,10 @@ import pytest
 
 from plumtree_quic import MemoryStore, NotAllowed
 from plumtree_quic.testing import cluster
-from tests.rigs.marks import rest_slow
 from tests.rigs.private import filter_frames, payloads, policy_text, take_all, virtual
 from tests.rigs.site import ALLOW_ALL
+
+pytestmark = pytest.mark.slow
 
 NAMES = "abcd"
 # Any three nodes, such as a publisher, a relay and a reader, occur in each of their six orders.
@@ -95,7 +96,7 @@ async def roll_out(directory, steps, order):
 
 
 # Every step ends in the same state whatever its order, so one run tests an order for all steps.
-@pytest.mark.parametrize("order", rest_slow(ORDERS))
+@pytest.mark.parametrize("order", ORDERS)
 @virtual
 async def test_procedure_loses_nothing_and_sends_no_plaintext_after_the_pause(tmp_path, order):
     outcome = await roll_out(tmp_path, DOCUMENTED, order)

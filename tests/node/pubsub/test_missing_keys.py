@@ -22,6 +22,8 @@ from tests.rigs.nodes import RecordingDelegate
 from tests.rigs.private import filter_frames, payloads, policy_text, take_all, virtual
 from tests.rigs.topology import allow_only, connected_by
 
+pytestmark = pytest.mark.slow
+
 TTL_S = 20.0
 CONFIG = PlumtreeConfig.lan(message_cache_ttl=TTL_S, max_message_size=1 << 20)
 POLICY = Policy.from_toml(policy_text("rs"), "policy", NodeId("spiffe://test/node/h"))

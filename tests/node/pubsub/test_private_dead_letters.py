@@ -17,6 +17,8 @@ from tests.rigs.private import payloads, policy_text, read_rule, take_all, virtu
 from tests.rigs.site import ALLOW_ALL
 from tests.rigs.waiting import until
 
+pytestmark = pytest.mark.slow
+
 CONFIG = PlumtreeConfig.lan(message_cache_ttl=4.0, max_message_size=1 << 20)
 RELOAD_S = 3.0
 SIZES = pytest.mark.parametrize("payload", [b"old", bytes(200_000)], ids=["small", "large"])

@@ -100,6 +100,7 @@ async def test_instances_fetch_keys_from_each_other(pki):
         ]
 
 
+@pytest.mark.slow
 @pytest.mark.threat("policy")
 async def test_revocation_rotates_the_key(tmp_path):
     """Messages published after a reader's certificate is revoked use a key that it never had."""

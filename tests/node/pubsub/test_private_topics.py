@@ -297,6 +297,7 @@ async def test_waiting_bundles_are_bounded(net_of, monkeypatch):
         assert b"small" in payloads(await take_all(messages, 2.0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("payload", [b"4.20", LARGE], ids=["small", "large"])
 @virtual
 async def test_unreadable_message_stays_unacknowledged_and_is_fetched_on_replay(net_of, payload):
@@ -367,6 +368,7 @@ async def test_message_of_a_short_lived_publisher_reaches_readers_that_missed_it
         assert payloads(await take_all(messages, TTL_S)) == [b"4.20"]
 
 
+@pytest.mark.slow
 @virtual
 async def test_keys_rotate_by_count_and_age_and_then_expire(net_of, monkeypatch):
     monkeypatch.setattr(sealer, "MAX_ENCRYPTIONS", 3)
@@ -481,6 +483,7 @@ async def test_fake_nodes_apply_a_policy(write):
     assert received == [b"4.20"]
 
 
+@pytest.mark.slow
 @pytest.mark.threat("policy")
 @pytest.mark.parametrize("topics", [["pay.eu"], ["pay.eu", "pay.us"], ["news", "pay.eu"]], ids=str)
 @virtual

@@ -11,6 +11,8 @@ from plumtree_quic import Gap, MemoryStore, PlumtreeConfig
 from plumtree_quic.testing import cluster, fake_nodes, run_in_virtual_time
 from tests.rigs.marks import sweep
 
+pytestmark = pytest.mark.slow
+
 CONFIG = PlumtreeConfig.lan(max_message_size=1 << 20, message_cache_ttl=60)
 PADDING = random.Random(1).randbytes(100_000)
 PRIVATE_POLICY = """

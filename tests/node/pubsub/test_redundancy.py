@@ -2,10 +2,13 @@
 
 import asyncio
 
+import pytest
+
 from plumtree_quic.testing import cluster
 from tests.rigs.private import virtual
 
 
+@pytest.mark.slow
 @virtual
 async def test_settled_trees_of_eight_publishers_carry_no_redundant_copies():
     async def burst(node):

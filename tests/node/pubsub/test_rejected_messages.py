@@ -56,6 +56,7 @@ def verdicts(node):
     return inside.delivery(node).rejected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make_store", "options"),
     [
@@ -85,6 +86,7 @@ async def test_other_messages_are_delivered_in_order_and_counted(make_store, opt
         assert len(verdicts(reader)) == (store is not None)
 
 
+@pytest.mark.slow
 @virtual
 async def test_verdict_holds_in_replays_and_across_restarts():
     store = MemoryStore(retention_s=3_600)
@@ -109,6 +111,7 @@ async def test_verdict_holds_in_replays_and_across_restarts():
             assert not delegate.counts
 
 
+@pytest.mark.slow
 async def test_verdict_is_saved_in_a_sqlite_store(tmp_path):
     async with cluster(1) as net:
         for delegate in (Validator(), None):
@@ -121,6 +124,7 @@ async def test_verdict_is_saved_in_a_sqlite_store(tmp_path):
                 assert verdicts(r)
 
 
+@pytest.mark.slow
 @virtual
 async def test_history_is_validated_by_message():
     async with cluster(0, config=CONFIG) as net:
@@ -134,6 +138,7 @@ async def test_history_is_validated_by_message():
         assert not live.pending
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 @virtual
 async def test_bundle_is_neither_relayed_nor_served_from_the_store(restarts):
@@ -165,6 +170,7 @@ async def test_verdict_is_deleted_after_its_bundle():
     assert not any(each.key[0].startswith(RESERVED_PREFIX) for each in streams)
 
 
+@pytest.mark.slow
 @virtual
 async def test_verdict_without_its_bundle_is_discarded_at_startup():
     store = MemoryStore()
@@ -179,6 +185,7 @@ async def test_verdict_without_its_bundle_is_discarded_at_startup():
         assert payloads(await take_all(reader.subscribe("orders", since=0), 10)) == BUNDLE
 
 
+@pytest.mark.slow
 @virtual
 async def test_custom_store_may_keep_the_empty_floor_of_a_deleted_verdict():
     class KeepsEmptyFloors(MemoryStore):
@@ -199,6 +206,7 @@ async def test_custom_store_may_keep_the_empty_floor_of_a_deleted_verdict():
             assert payloads(await take_all(reader.subscribe("orders", since=0), 10)) == BUNDLE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"order": "fifo"}, DURABLE], ids=str)
 @virtual
 async def test_public_and_private_messages_share_a_bundle_that_waits_for_a_key(options):
@@ -225,6 +233,7 @@ async def test_large_message_between_rejected_ones():
         assert payloads(await take_all(orders, 5)) == [b"1", large, b"2"]
 
 
+@pytest.mark.slow
 @virtual
 async def test_map_applies_the_valid_changes_of_a_bundle():
     async with publisher_and_reader() as (_, publisher, reader):
@@ -239,6 +248,7 @@ async def test_map_applies_the_valid_changes_of_a_bundle():
 # --- queue groups ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", ["orders", "legacy"])
 @pytest.mark.parametrize(
     "options",
@@ -268,6 +278,7 @@ async def test_group_handles_the_valid_messages_once(options, topic):
             assert not list(replica.group.problems(inside.now(replica.node)))
 
 
+@pytest.mark.slow
 @virtual
 async def test_keeper_neither_offers_the_bundle_nor_reports_it_as_expired():
     async with cluster(0) as net:
@@ -289,6 +300,7 @@ async def test_keeper_neither_offers_the_bundle_nor_reports_it_as_expired():
         assert (shop.calls, shop.losses) == ([2], {"tree_refused": 1})
 
 
+@pytest.mark.slow
 @virtual
 async def test_keeper_counts_the_bundle_toward_the_limits_of_its_store():
     async with cluster(0) as net:
@@ -304,6 +316,7 @@ async def test_keeper_counts_the_bundle_toward_the_limits_of_its_store():
         assert archive.now().messages == keeper.stats()["store_messages"] == len(BUNDLE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", ["orders", "legacy"])
 @virtual
 async def test_replica_accepts_the_valid_messages_of_a_forwarded_bundle(topic):

@@ -28,6 +28,8 @@ from tests.rigs.private import (
 )
 from tests.rigs.topology import allow_only, connected_by
 
+pytestmark = pytest.mark.slow
+
 HUB = ("hp", "hr")
 RELAYED = (RelayedKeyRequest, RelayedGrant, GrantReceipt)
 

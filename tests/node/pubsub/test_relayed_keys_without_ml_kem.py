@@ -37,6 +37,7 @@ def reasons(node):
     return [reason for reason in node.health().reasons if "ML-KEM" in reason]
 
 
+@pytest.mark.slow
 @virtual
 async def test_reader_reports_why_it_cannot_ask_through_relays(support):
     support.append(False)
@@ -52,6 +53,7 @@ async def test_reader_reports_why_it_cannot_ask_through_relays(support):
         assert nodes["r"].stats()["errors"] == 0
 
 
+@pytest.mark.slow
 @virtual
 async def test_linked_nodes_need_no_ml_kem(support):
     support.append(False)
@@ -62,6 +64,7 @@ async def test_linked_nodes_need_no_ml_kem(support):
         assert reasons(nodes["r"]) == reasons(nodes["p"]) == []
 
 
+@pytest.mark.slow
 @virtual
 async def test_publisher_reports_why_it_cannot_answer_and_sends_no_weaker_grant(
     support, monkeypatch

@@ -12,6 +12,8 @@ from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs import inside
 from tests.rigs.marks import sweep
 
+pytestmark = pytest.mark.slow
+
 # Time for a process that is about to crash to run its subscriber on what has already arrived.
 HANDLING_S = 0.002
 
@@ -280,6 +282,6 @@ async def random_outages(seed):
         return sorted(lost, key=int)
 
 
-@pytest.mark.parametrize("seed", sweep(range(10), ci=[0, 1]))
+@pytest.mark.parametrize("seed", sweep(range(10), ci=[0, 1, 2]))
 def test_random_outages_lose_nothing(seed):
     assert run_in_virtual_time(random_outages(seed), seed=seed) == []

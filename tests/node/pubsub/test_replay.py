@@ -125,6 +125,7 @@ def test_blocking_node_replays():
         assert next(replayed).id == receipt.id
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("group", [None, "billing"])
 @pytest.mark.parametrize("is_running", [False, True])
 @virtual

@@ -168,6 +168,7 @@ async def test_client_cannot_publish_plaintext(pki, tmp_path, path):
             await client.broadcast(b"card", "pay.eu")
 
 
+@pytest.mark.slow
 @virtual
 async def test_every_feature_works_if_all_topics_are_private(path):
     path.write_text(ALL_PRIVATE)

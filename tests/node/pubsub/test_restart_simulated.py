@@ -10,7 +10,8 @@ import pytest
 from plumtree_quic import MemoryStore, PlumtreeConfig, testing
 from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs import inside
-from tests.rigs.marks import rest_slow
+
+pytestmark = pytest.mark.slow
 
 
 async def leave(member):
@@ -64,7 +65,6 @@ def test_killed_node_catches_up_when_rejoining_through_a_non_neighbor(downtime_s
     run_in_virtual_time(kill_and_restart())
 
 
-@pytest.mark.slow
 def test_killed_nodes_catch_up_when_rejoining_through_each_other():
     async def kill_and_restart():
         payloads = defaultdict(list)
@@ -181,7 +181,7 @@ def test_confirmed_messages_are_not_queried_again_with_a_v1_1_peer():
     assert run_in_virtual_time(restart()) == [False, True]
 
 
-@pytest.mark.parametrize("is_restarted", rest_slow([True, False]))
+@pytest.mark.parametrize("is_restarted", [True, False])
 def test_converged_node_has_all_missed_messages(is_restarted):
     """With a store, after either a restart or a partition."""
 

@@ -67,6 +67,7 @@ def test_messages_broadcast_during_a_restart_arrive_once(pki, names, end, order)
     run_in_virtual_time(check_restart(pki, names, end, order, has_earlier_messages=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("names", "end"), [("a", leave), ("ac", kill)])
 async def test_restarted_node_catches_up_over_real_sockets(pki, names, end):
     # Which earlier messages are redelivered would depend on scheduling.

@@ -12,6 +12,8 @@ from plumtree_quic.node.pubsub import chunks
 from plumtree_quic.testing import cluster, run_in_virtual_time
 from tests.node.pubsub.test_large import stop_before
 
+pytestmark = pytest.mark.slow
+
 MIB = 1 << 20
 CONFIG = PlumtreeConfig.lan(max_message_size=4 * MIB)
 TTL_S = CONFIG.message_cache_ttl

@@ -8,7 +8,6 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from plumtree_quic import Node, PlumtreeConfig, SqliteStore
 from plumtree_quic.security.certs import DevCa
 from tests.rigs import inside
-from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import collect, running
 from tests.rigs.site import ALLOW_ALL, Site
 from tests.rigs.waiting import until
@@ -50,9 +49,10 @@ async def worker_with_backlog(site):
         yield worker
 
 
+@pytest.mark.slow
 @pytest.mark.threat("revocation")
 @pytest.mark.parametrize("how", REJECT)
-@pytest.mark.parametrize("order", rest_slow([{}, {"order": "fifo"}]), ids=["any order", "fifo"])
+@pytest.mark.parametrize("order", [{}, {"order": "fifo"}], ids=["any order", "fifo"])
 async def test_rejected_signers_unacked_messages_are_not_redelivered(tmp_path, how, order):
     """The store holds unacknowledged messages from a signer that is now revoked or denied. They are
     not redelivered, and count as `messages_revoked`.
@@ -70,6 +70,7 @@ async def test_rejected_signers_unacked_messages_are_not_redelivered(tmp_path, h
     assert [(each["origin"].name, each["messages"]) for each in events] == [("stolen", 1)] * 2
 
 
+@pytest.mark.slow
 async def test_running_node_does_not_replay_a_revoked_signers_messages(tmp_path):
     site = Site(tmp_path, "worker", "stolen", "honest")
     async with worker_with_backlog(site) as worker:
@@ -79,6 +80,7 @@ async def test_running_node_does_not_replay_a_revoked_signers_messages(tmp_path)
         assert [each.payload for each in await collect(worker.subscribe(since=0), 1)] == [b"ship"]
 
 
+@pytest.mark.slow
 @pytest.mark.threat("revocation")
 async def test_fail_closed_withholds_messages_until_their_status_is_known(tmp_path):
     """With `crl_on_stale="closed"`, a stored message's signer has unknown status. The subscription
@@ -113,6 +115,7 @@ async def test_withheld_messages_are_delivered_once_an_allow_rule_is_added(tmp_p
             assert [each.payload for each in await collect(jobs, len(expected))] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["crl", "deny list"])
 async def test_revocation_outlives_the_removal_of_its_ca(tmp_path, how):
     site = Site(tmp_path, "worker", "stolen", "honest")

@@ -27,10 +27,11 @@ from plumtree_quic.ids import member_key
 from plumtree_quic.proto.broadcast.sync.pull import PullPacer
 from tests.rigs import inside, nodes
 from tests.rigs.byzantine import build_malformed
-from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import collect, joined, running
 from tests.rigs.store import FaultyConnection
 from tests.rigs.waiting import SPARE_HOST, WAIT_S, linked, until
+
+pytestmark = pytest.mark.slow
 
 # Only a store can serve messages that are older than this.
 SHORT = PlumtreeConfig.lan(message_cache_ttl=0.1)
@@ -123,7 +124,7 @@ async def test_since_filters_by_the_origins_timestamp(pki):
             a.subscribe(since=-1)
 
 
-@pytest.mark.parametrize("order", rest_slow(["fifo", "unordered"]))
+@pytest.mark.parametrize("order", ["fifo", "unordered"])
 async def test_slow_subscription_with_when_full_wait_loses_nothing(pki, order):
     a, b = node(pki, "a", MemoryStore()), node(pki, "b", MemoryStore())
     async with running(a, b), b.subscribe(order=order, when_full="wait", buffer=10) as messages:
@@ -233,7 +234,7 @@ async def test_since_does_not_skip_messages_for_an_existing_name(pki):
             assert numbers_of(await collect(messages, 10)) == list(range(30, 40))
 
 
-@pytest.mark.parametrize("since", rest_slow([None, "now"]))
+@pytest.mark.parametrize("since", [None, "now"])
 async def test_unacked_history_is_redelivered(pki, since):
     async with node(pki, "a", MemoryStore()) as a:
         await publish(a, 1)

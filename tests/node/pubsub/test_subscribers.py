@@ -364,6 +364,7 @@ async def test_subscription_calls_on_gap_after_the_join(pki):
         assert (await reading).payload == b"coffee"
 
 
+@pytest.mark.slow
 def test_on_gap_is_called_after_a_partition_heals():
     async def scenario():
         calls = []

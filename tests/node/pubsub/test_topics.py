@@ -47,6 +47,7 @@ async def test_invalid_topics_are_rejected(pki, patterns):
             a.subscribe(patterns)
 
 
+@pytest.mark.slow
 async def test_closed_or_collected_subscription_is_unregistered(pki):
     async with node(pki, "a") as a:
         a.subscribe(["a.*", "b"]).close()
@@ -62,6 +63,7 @@ async def test_closed_or_collected_subscription_is_unregistered(pki):
         assert not registry._by_topic._root.wildcard
 
 
+@pytest.mark.slow
 async def test_matching_cost_is_independent_of_unrelated_subscriptions(pki):
     async with node(pki, "a") as a:
         registry = inside.subscriptions(a)

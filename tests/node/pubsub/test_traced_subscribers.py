@@ -307,6 +307,7 @@ async def test_logged_failure_names_the_trace_of_its_message(traced):
     assert [line.get("trace_id") for line in failures] == [SAMPLED[3:35], None]
 
 
+@pytest.mark.slow
 @virtual
 async def test_dead_letter_of_a_poison_message_shares_its_trace(traced):
     async def crash(worker, message):

@@ -16,6 +16,8 @@ from tests.rigs.private import take_all, virtual
 from tests.rigs.waiting import WAIT_S, until
 from tests.rigs.workers import Losses
 
+pytestmark = pytest.mark.slow
+
 PAYLOADS = [b"1", b"2", b"3"]
 
 

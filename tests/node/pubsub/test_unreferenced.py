@@ -11,7 +11,6 @@ from plumtree_quic import MemoryStore, Message, Node, testing
 from plumtree_quic.observe.health import UNREAD_S
 from tests.node.test_arguments import options
 from tests.rigs import inside
-from tests.rigs.marks import rest_slow
 from tests.rigs.waiting import WAIT_S, until
 
 KINDS = [{}, {"order": "fifo"}, {"since": 0}, {"ack": "manual"}, {"order": "fifo", "since": 0}]
@@ -47,6 +46,7 @@ async def test_durable_name_is_released_when_its_subscription_is_dropped(node):
     assert (await asyncio.wait_for(anext(again), WAIT_S)).redelivered
 
 
+@pytest.mark.slow
 async def test_waiting_task_keeps_its_subscription_alive(node):
     got = []
 
@@ -64,6 +64,7 @@ async def test_waiting_task_keeps_its_subscription_alive(node):
         gc.collect()
 
 
+@pytest.mark.slow
 async def test_subscription_in_a_cycle_can_be_collected_by_any_thread(node):
     subscription = node.subscribe(when_full="drop_oldest", buffer=1, own=True)
     subscription.itself = subscription
@@ -125,8 +126,9 @@ async def test_canceling_one_event_iterator_does_not_affect_another(node):
     assert (await asyncio.wait_for(waiting[0], WAIT_S)).kind == "on_member_joined"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause_s", [0.05, 1e4], ids=["slow", "stuck"])
-@pytest.mark.parametrize("buffer", rest_slow([20, 500]))
+@pytest.mark.parametrize("buffer", [20, 500])
 def test_health_warns_before_the_store_evicts_unread_messages(buffer, pause_s):
     async def fall_behind():
         warned_at = 0

@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 from plumtree_quic import Delegate, NoHandler, NotAllowed, PlumtreeConfig, Policy
-from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import RecordingDelegate, node, running
 from tests.rigs.site import ALLOW_ALL, Site
 from tests.rigs.waiting import WAIT_S, until
@@ -43,8 +42,9 @@ def serve(server, name=CHARGE):
     return payloads
 
 
+@pytest.mark.slow
 @pytest.mark.threat("policy")
-@pytest.mark.parametrize("calls", rest_slow([30, 1_000]))
+@pytest.mark.parametrize("calls", [30, 1_000])
 async def test_impostor_receives_no_calls(pki, calls):
     """A member registers a private handler without permission. `request` raises `NotAllowed`, and
     `request_any` and `request_all` skip it.
@@ -71,6 +71,7 @@ async def test_impostor_receives_no_calls(pki, calls):
         assert (len(served), stolen) == (calls + 2, [])
 
 
+@pytest.mark.slow
 async def test_missing_handler_is_not_blamed_on_the_policy(pki):
     web, billing, impostor = guarded(pki, "web"), guarded(pki, "billing"), node(pki, "x", CONFIG)
     serve(impostor)
@@ -80,6 +81,7 @@ async def test_missing_handler_is_not_blamed_on_the_policy(pki):
                 await web.request_any(b"", handler=handler, among=among, timeout=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.threat("policy")
 async def test_unauthorized_caller_never_reaches_the_handler(pki):
     """A member calls a private handler without permission. The handler never runs, the server logs
@@ -104,6 +106,7 @@ async def test_unauthorized_caller_never_reaches_the_handler(pki):
     }
 
 
+@pytest.mark.slow
 async def test_node_enforces_its_policy_for_callers_without_one(pki):
     web, billing, other = node(pki, "web"), guarded(pki, "billing"), guarded(pki, "other")
     served, unauthorized = serve(billing), serve(other)
@@ -143,6 +146,7 @@ async def test_direct_messages_and_delegate_requests_use_the_empty_name(pki):
         assert inbox.payloads == [b"message", b"request"]
 
 
+@pytest.mark.slow
 async def test_reloaded_policy_applies_to_the_next_request(tmp_path, monkeypatch):
     monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.1)
     site = Site(tmp_path, "web", "x")
@@ -157,6 +161,7 @@ async def test_reloaded_policy_applies_to_the_next_request(tmp_path, monkeypatch
         assert stolen == [b"before"]
 
 
+@pytest.mark.slow
 async def test_queued_request_moves_only_where_both_policies_allow_it(pki):
     """One idle member may not serve the handler, and the other does not allow the caller."""
     api, billing = node(pki, "api", CONFIG), node(pki, "billing", CONFIG)

@@ -66,6 +66,7 @@ def test_handler_frees_its_objects(images, is_async, ending):
     run_in_virtual_time(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["raises", "timeout", "shed", "moved", "crash", "no handler"])
 @pytest.mark.parametrize("method", ["request", "request_any", "request_all"])
 def test_caller_frees_its_payload(images, method, ending):

@@ -12,6 +12,8 @@ from plumtree_quic import PlumtreeConfig
 from plumtree_quic.node.rpc.handlers import DEFAULT_CONCURRENCY, MAX_WAITING
 from plumtree_quic.testing import cluster, run_in_virtual_time
 
+pytestmark = pytest.mark.slow
+
 MIB = 1 << 20
 CONFIG = PlumtreeConfig.lan(max_message_size=MIB)
 # Less than any timeout that would free a resource.

@@ -13,6 +13,8 @@ from tests.rigs import inside
 from tests.rigs.nodes import cluster, node, running
 from tests.rigs.waiting import until
 
+pytestmark = pytest.mark.slow
+
 MIB = 1 << 20
 CONFIG = PlumtreeConfig.lan(max_message_size=6 * MIB)
 

@@ -29,6 +29,8 @@ from tests.rigs.marks import sweep
 from tests.rigs.memory_network import Network
 from tests.rigs.nodes import node
 
+pytestmark = pytest.mark.slow
+
 BUILTIN = "test:echo"
 DEAD = MemberState.DEAD
 LARGE_BYTES = 100_000

@@ -19,6 +19,7 @@ from tests.rigs.virtual_time import run
 REQUESTS = 40
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", sweep(range(10), ci=[0, 1]))
 def test_no_handler_runs_twice_for_one_request(pki, monkeypatch, seed):
     network, ran = Network(seed), Counter()

@@ -10,6 +10,8 @@ from plumtree_quic import HandlerBusy, NodeClosed, PlumtreeConfig, QueueTimeout,
 from plumtree_quic.node.rpc import handlers, shedding
 from plumtree_quic.testing import cluster, run_in_virtual_time
 
+pytestmark = pytest.mark.slow
+
 
 def mostly_quick(rng):
     return 0.1 if rng.random() < 0.8 else 4.6

@@ -168,6 +168,7 @@ async def test_older_member_has_no_handlers_and_keeps_its_link(pki):
         assert inside.link(a, b.id) is link
 
 
+@pytest.mark.slow
 async def test_many_concurrent_large_replies_do_not_close_the_link(pki):
     """Together they exceed the link's send queue limit."""
     async with cluster(pki, "ab") as (a, b):

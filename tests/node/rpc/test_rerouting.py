@@ -13,6 +13,8 @@ from plumtree_quic.node.rpc import rerouting
 from plumtree_quic.node.rpc.transport import RpcTransport
 from plumtree_quic.testing import cluster, run_in_virtual_time
 
+pytestmark = pytest.mark.slow
+
 CONFIG = PlumtreeConfig.lan(max_message_size=1 << 20)
 
 

@@ -160,6 +160,7 @@ async def test_request_all_ignores_the_cached_server_list(pki, monkeypatch):
             assert {each.payload for each in replies} == {b"b", b"c"}
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_request_all_reports_each_members_reply_or_error(pki):
     async def silent(_request):

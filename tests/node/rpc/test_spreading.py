@@ -12,6 +12,8 @@ import pytest
 from plumtree_quic import RemoteError
 from plumtree_quic.testing import cluster, run_in_virtual_time
 
+pytestmark = pytest.mark.slow
+
 SLOW_S = 1.5
 
 

@@ -126,6 +126,7 @@ async def test_request_all_has_a_client_span_for_each_member(pki, traced):
     assert errors == {a.id: None, b.id: "RemoteError"}
 
 
+@pytest.mark.slow
 async def test_one_client_span_covers_a_failover(pki, traced, monkeypatch):
     monkeypatch.setattr(handlers, "MAX_WAITING", 0)
     started, gate = asyncio.Event(), asyncio.Event()

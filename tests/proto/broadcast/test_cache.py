@@ -3,6 +3,7 @@
 import tracemalloc
 
 import attrs
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -66,6 +67,7 @@ def test_accounted_bytes_cover_actual_memory_use():
     assert 0.8 * cache.size_bytes < allocated < cache.size_bytes
 
 
+@pytest.mark.slow
 @given(st.permutations(list(range(1, 30))), st.integers(0, 29))
 def test_index_holds_exactly_the_bundles_not_yet_evicted(order, evictions):
     cache, index = Cache(1000, 10_000, 1), BundleIndex()

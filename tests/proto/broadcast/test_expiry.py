@@ -24,7 +24,7 @@ from plumtree_quic.proto.effects import (
 )
 from plumtree_quic.store.memory import MemoryStore
 from plumtree_quic.wire import build_bundle, parse_bundle
-from tests.rigs.marks import rest_slow, sweep
+from tests.rigs.marks import sweep
 from tests.rigs.membership import WALL_MS, hello, node_id, record, state_update
 
 MAX_AGE_S = 300.0
@@ -366,6 +366,7 @@ def honest(delivered):
     return [each for each in delivered if each[0] not in jobs]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", sweep(range(6), ci=[0]))
 def test_no_message_is_delivered_twice_when_the_clock_jumps_by_days(low_limit, seed):
     delivered = run(seed, jumps=True).delivered
@@ -373,7 +374,8 @@ def test_no_message_is_delivered_twice_when_the_clock_jumps_by_days(low_limit, s
     assert len(honest(delivered)) > 200
 
 
-@pytest.mark.parametrize("seed", rest_slow(range(2)))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
 def test_every_message_is_delivered_once_with_a_correct_clock(low_limit, seed):
     delivered = honest(run(seed, jumps=False).delivered)
     assert len(delivered) == len(set(delivered)) == 400

@@ -2,6 +2,7 @@
 
 from math import inf
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -30,6 +31,7 @@ def announce(missing, run, peer, *, hop=1, due=1.0, now=0.0):
     return missing.add(STREAM, run, peer, hop=hop, due=due, now=now)
 
 
+@pytest.mark.slow
 @given(STEPS)
 def test_ranges_and_announcers_match_the_model(steps):
     missing, model, now = MissingRanges(0.2), {}, 0.0

@@ -74,6 +74,7 @@ def test_random_churn_and_congestion_cause_no_loss_or_duplicates(seed):
             assert link.eager_origin_count == pushed
 
 
+@pytest.mark.slow
 def test_joiner_gets_exactly_the_messages_published_after_its_join():
     net = mesh(3)
     for _ in range(5):

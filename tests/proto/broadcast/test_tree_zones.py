@@ -188,6 +188,7 @@ def graft_delays(count, members):
     return found
 
 
+@pytest.mark.slow
 def test_cross_zone_grafts_are_staggered_within_a_zone():
     found = sorted(graft_delays(256, 256))
     # The expected counts are 1, 2, 4, 8 and 16. The limits allow for chance.

@@ -86,6 +86,7 @@ def test_leaving_replica_does_not_skip_the_earlier_messages_that_a_barrier_waite
     assert work_off(replicas[A], 2.0) + work_off(replicas[B], 2.0) == [2, 3, 4]
 
 
+@pytest.mark.slow
 def test_keeper_cannot_use_up_the_memory_allowance_of_another():
     target = alone()
     served = Answers(target, 1)
@@ -158,6 +159,7 @@ def test_other_replicas_learn_exactly_which_messages_were_dropped(loses_reports)
         assert state.dropped.ranges() == [(seq, seq) for seq in range(3, count + 1, 3)]
 
 
+@pytest.mark.slow
 def test_durable_group_lists_every_failure_of_a_full_backlog():
     target = Replica(Members(A), 1, 30_000, 1 << 20, 100.0, is_durable=True)
     target.receive(parcel(1, 30_000), 0.0)

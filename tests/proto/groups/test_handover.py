@@ -127,12 +127,14 @@ def check_routine(seed):
         assert group.reported_count == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_seed", sweep(range(0, 2_000, SEEDS_PER_TEST), ci=[0, 500, 1_000]))
 def test_no_message_is_lost_in_silence(first_seed):
     for seed in range(first_seed, first_seed + SEEDS_PER_TEST):
         check_with_faults(seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_seed", sweep(range(0, 500, SEEDS_PER_TEST), ci=[0]))
 def test_each_message_succeeds_once_without_faults_while_a_replica_remains(first_seed):
     for seed in range(first_seed, first_seed + SEEDS_PER_TEST):

@@ -148,6 +148,7 @@ def reports_of(replica, now):
     return [report for _, report in replica.advance(now)]
 
 
+@pytest.mark.slow
 def test_backlog_is_reassigned_in_slices_and_work_resumes_after_the_first(monkeypatch):
     replicas, hashed = pair(9_000), []
     monkeypatch.setattr(assigner, "owner_of", lambda *args: hashed.append(1) or owner_of(*args))
@@ -163,6 +164,7 @@ def test_backlog_is_reassigned_in_slices_and_work_resumes_after_the_first(monkey
     assert len(hashed) == 9_000
 
 
+@pytest.mark.slow
 def test_dropped_messages_do_not_pile_up_in_the_schedule():
     replicas = pair(1, key=b"key")
     owner = replicas[owner_of(b"key", [A, B])]

@@ -87,6 +87,7 @@ def test_notice_from_a_clock_that_is_far_ahead_does_not_last():
     assert (table.current(), table.renewal_time(notice, NOW)) == ([], NOW)
 
 
+@pytest.mark.slow
 def test_floods_evict_only_the_identities_that_have_the_most():
     real = describe()
     own_retirement = retire("web", describe("old"))

@@ -66,6 +66,7 @@ def small_answers(monkeypatch):
     monkeypatch.setattr(answers, "MAX_RANGES", 10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pattern", ["other topic", "unknown gaps", "failures behind a stuck job"])
 def test_ranges_visited_per_job_do_not_grow_with_the_backlog(pattern, monkeypatch):
     visited = []

@@ -38,6 +38,7 @@ def merged(items):
     return state
 
 
+@pytest.mark.slow
 @given(ITEMS, ITEMS, st.randoms())
 def test_merging_ignores_order_grouping_and_repetition(left, right, rng):
     whole = merged(left + right)
@@ -53,6 +54,7 @@ def test_merging_ignores_order_grouping_and_repetition(left, right, rng):
         assert other.root == functools.reduce(operator.xor, whole.hashes)
 
 
+@pytest.mark.slow
 def test_pages_carry_only_the_differing_buckets():
     full, partial = MapState(), MapState()
     items = full.write({f"key{number}": bytes(100) for number in range(10_000)}, NOW)
@@ -99,6 +101,7 @@ def test_key_stays_deleted_until_its_tombstone_is_displaced(monkeypatch):
     assert state.merge("key", old, NOW) == "merged"
 
 
+@pytest.mark.slow
 @given(ITEMS)
 def test_codec_round_trips(items):
     page, request = (
@@ -122,6 +125,7 @@ def test_arbitrary_bytes_are_decoded_or_rejected(padding, data):
         assert codec.read_items(codec.pack_items(items)) == items
 
 
+@pytest.mark.slow
 @given(ATTRIBUTED, st.randoms())
 def test_attributions_converge_and_leave_the_old_hashes_alone(items, rng):
     left, right, loaded = MapState(), MapState(), MapState()

@@ -2,6 +2,8 @@
 
 from random import Random
 
+import pytest
+
 from plumtree_quic import wire
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages.membership import BucketHashes, Ping, Records, StateUpdates
@@ -221,6 +223,7 @@ def test_piggyback_queue_holds_at_most_256_updates():
     assert len(queue) == MAX_PIGGYBACK_ENTRIES
 
 
+@pytest.mark.slow
 def test_removed_updates_leave_no_index_entries():
     queue = Piggyback()
     rng = Random(1)

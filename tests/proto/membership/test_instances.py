@@ -159,6 +159,7 @@ def test_node_never_evicts_itself():
     assert set(live_instances(node)) == {"50", "1", "2", "3", "4"}
 
 
+@pytest.mark.slow
 def test_instance_flood_keeps_the_table_small_and_spares_tombstones(node):
     announce(node, record("old"))
     announce(node, updates=(state_update("old", LEFT),))

@@ -1,5 +1,7 @@
 """Record fetching: each record is requested from one neighbor at a time."""
 
+import pytest
+
 from plumtree_quic.messages.membership import MemberEntries, MemberEntry, Records, RecordsRequest
 from plumtree_quic.proto.effects import MemberJoined, Send
 from plumtree_quic.proto.membership import record_fetch
@@ -278,6 +280,7 @@ def test_record_of_an_unknown_origin_can_be_fetched():
     assert sent(rig.flush(), RecordsRequest, "a") == [RecordsRequest((key("x"),))]
 
 
+@pytest.mark.slow
 def test_updates_about_fake_members_use_bounded_memory():
     rig = Rig("a")
     for page in range(20):

@@ -1,5 +1,7 @@
 """How a node responds to suspicions of itself and to records from its other runs."""
 
+import pytest
+
 from plumtree_quic.messages.membership import MemberEntries, MemberEntry, Records, RecordsRequest
 from plumtree_quic.proto.effects import Superseded
 from plumtree_quic.proto.membership.members import MAX_INCARNATION_STEP
@@ -38,6 +40,7 @@ def test_suspicions_cannot_push_the_incarnation_beyond_what_peers_accept():
     assert rig.table.local_record.incarnation <= REFUTATION_BURST
 
 
+@pytest.mark.slow
 def test_suspicion_flood_is_refuted_slowly_but_in_time():
     rig = Rig("a", "b")
     started = rig.now
@@ -106,6 +109,7 @@ def test_older_record_of_the_node_is_ignored():
     assert not of(rig.link("a", yours=record("m")), Superseded)
 
 
+@pytest.mark.slow
 def test_own_record_is_renewed_at_half_its_lifetime():
     rig = Rig("a")
     rig.run(0.1)

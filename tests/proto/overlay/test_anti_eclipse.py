@@ -52,6 +52,7 @@ def eclipsed(attackers):
     return overlay
 
 
+@pytest.mark.slow
 def test_eclipsed_node_links_with_two_members_of_other_identities(eclipsed, attackers):
     assert len(desired(eclipsed, attackers)) >= 10
     assert len(desired(eclipsed)) == 2

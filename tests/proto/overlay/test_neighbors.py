@@ -498,6 +498,7 @@ def test_single_zone_behaves_like_no_zones():
         assert desired_among(zoned(zone_of), zone_of) == neighbors(members, "me")
 
 
+@pytest.mark.slow
 def test_zoned_neighbor_selection_is_symmetric():
     zone_of = in_zones(names(80))
     overlays = {me: zoned(zone_of, me=me) for me in zone_of}

@@ -80,6 +80,7 @@ UNUSABLE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.threat("revocation")
 @pytest.mark.parametrize("place", ["above the anchor", "anchor", "presented"])
 @pytest.mark.parametrize("defect", UNUSABLE)
@@ -101,6 +102,7 @@ def test_unusable_version_does_not_hide_a_revocation(is_accepted, place, defect)
         assert is_accepted(one, [ROOT, *in_file], crls) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["above the anchor", "anchor", "presented"])
 @pytest.mark.parametrize("first", [0, 1])
 def test_any_valid_version_suffices_until_each_is_revoked_or_denied(is_accepted, place, first):
@@ -164,6 +166,7 @@ def forged_versions(revoked):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.threat("revocation")
 @pytest.mark.parametrize("on_stale", ["open", "closed"])
 @pytest.mark.parametrize("is_in_file", [False, True])
@@ -187,12 +190,14 @@ def test_ca_is_never_on_a_path_twice():
     assert path.certificates[1:] == (ca.cert, ROOT.cert)
 
 
+@pytest.mark.slow
 def test_forged_version_does_not_lift_a_constraint(is_accepted):
     limited = version("issuing", **excluding("test"))
     for forged in forged_versions(limited).values():
         assert not is_accepted(node(limited, *forged, limited), [ROOT], {}, on_stale="open")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, excluding("test")], ids=["same", "narrower"])
 def test_presented_version_does_not_override_the_revoked_one_in_the_file(is_accepted, options):
     in_file, presented = version("issuing", **options), version("issuing")
@@ -224,6 +229,7 @@ def test_backdating_to_an_expired_version_does_not_evade_a_revocation(tmp_path, 
         assert judge.check_stored(one).is_rejected == bool(listed)
 
 
+@pytest.mark.slow
 def test_subordinates_do_not_crowd_out_the_revoked_version():
     expired, current = version("issuing", dates=EXPIRED), version("issuing")
     cache = Cache(LOCAL, node(current, current))

@@ -108,6 +108,7 @@ def test_second_chain_for_a_leaf_does_not_displace_the_revoked_version(
     assert cache.check_update(one.update(BACKDATED_MS), 0.0) is REVOKED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flood", ["versions", "CAs"])
 def test_subordinates_do_not_displace_the_issuer_of_the_revoked_version(monkeypatch, flood):
     monkeypatch.setattr(known_versions, "MAX_CAS", 4)

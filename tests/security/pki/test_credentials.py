@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 
 from plumtree_quic import ConfigError, CredentialsError, PlumtreeError, QuicConfig
 from plumtree_quic.security.certs import DevCa
-from tests.rigs.marks import rest_slow
 from tests.rigs.pki import Pki, utc
 
 
@@ -359,9 +358,10 @@ def test_cluster_name_has_1_to_64_bytes(pki, cluster):
 # --- the interpreter ----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "output"),
-    rest_slow([(["-O"], ".*-O.*"), (["-OO"], ".*-O.*"), ([], "loaded\n")]),
+    [(["-O"], ".*-O.*"), (["-OO"], ".*-O.*"), ([], "loaded\n")],
     ids=["-O", "-OO", "default"],
 )
 def test_optimized_interpreter_is_rejected(files, flags, output):
@@ -445,6 +445,7 @@ def as_pem(der):
     return b"-----BEGIN CERTIFICATE-----\n" + body + b"-----END CERTIFICATE-----\n"
 
 
+@pytest.mark.slow
 def test_changing_any_signed_byte_is_rejected():
     pki = Pki("test")
     cert = pki.node("a")
@@ -480,6 +481,7 @@ def test_truncated_or_padded_certificate_is_rejected(pki):
         from_pem(cert, pki, cert=as_pem(cert.der + b"\x00"))
 
 
+@pytest.mark.slow
 def test_corrupted_ca_raises_only_credentials_error():
     pki = Pki("test")
     cert = pki.node("a")
@@ -489,6 +491,7 @@ def test_corrupted_ca_raises_only_credentials_error():
         assert message_of(cert=cert.cert_pem, key=cert.key_pem, ca=as_pem(bytes(der))).isprintable()
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(st.binary(max_size=300))
 def test_random_bytes_raise_only_credentials_error(noise):
@@ -537,6 +540,7 @@ def test_certificate_too_large_to_sign_with_warns(pki, oversized, caplog):
     assert list(quic.warnings) == caplog.messages == [str(caught[0].message)]
 
 
+@pytest.mark.slow
 def test_number_of_trusted_cas_is_limited(pki):
     leaf = pki.node("a")
     others = [pki.authority(f"CA {each}", issuer="self").leaf_pem for each in range(1_024)]

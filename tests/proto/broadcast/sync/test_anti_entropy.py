@@ -220,6 +220,7 @@ def test_evicted_messages_are_neither_offered_nor_requested():
 # --- bounded work -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_digests_are_paged_and_rate_limited_across_all_links(monkeypatch):
     """Many peers reconnect at once, and each lacks every stream."""
     rate, burst = DIGEST_BYTES_PER_S / 10, DIGEST_BYTES_BURST / 10
@@ -256,6 +257,7 @@ def test_digests_are_paged_and_rate_limited_across_all_links(monkeypatch):
         assert sum(len(d.entries) for d in first) == 4_000
 
 
+@pytest.mark.slow
 def test_two_pages_of_about_28_kib_are_in_flight_per_peer():
     me = up()
     effects = me.receive(P[1], digest_of((1, 50_000)), 1.0)
@@ -509,6 +511,7 @@ def busy_fraction(since, until):
     return sum(1 / (1 + PAUSE_FACTOR * (1 - at / PAUSE_DECAY_S)) for at in steps) / len(steps)
 
 
+@pytest.mark.slow
 def test_pauses_keep_catch_up_to_a_small_share_of_the_time():
     served = catch_up(up(), [P[1]], COST_S, 4.0)
     spent_s = COST_S * sum(count for when, _, count in served if when >= 1.0)
@@ -524,12 +527,14 @@ def test_chunks_use_the_same_share_of_the_time_as_small_messages():
     assert spent_s / 4.0 == pytest.approx(busy_fraction(4.0, 8.0), rel=0.1)
 
 
+@pytest.mark.slow
 def test_pauses_end_after_a_long_catch_up():
     served = catch_up(up(), [P[1]], 100 * COST_S, PAUSE_DECAY_S + 5.0)
     spent_s = 100 * COST_S * sum(count for when, _, count in served if when >= PAUSE_DECAY_S)
     assert spent_s / 5.0 == pytest.approx(1.0, rel=0.1)
 
 
+@pytest.mark.slow
 def test_pauses_resume_after_the_node_was_up_to_date():
     me = up()
     assert sum(count for *_, count in catch_up(me, [P[1]], COST_S, 15.0, 2_000)) == 2_000
@@ -540,6 +545,7 @@ def test_pauses_resume_after_the_node_was_up_to_date():
         assert then - when > 0.9 * PAUSE_FACTOR * count * COST_S
 
 
+@pytest.mark.slow
 def test_pages_are_requested_round_robin_across_links():
     served = catch_up(up(4), P[1:4], COST_S, 5.0)
     times = [when for when, *_ in served if when >= 1.0]
@@ -658,6 +664,7 @@ def test_peer_that_offers_but_never_serves_is_backed_off():
     assert requested(me.receive(P[2], digest_of((1, 50)), 3_600.0)) == [(1, 50)]
 
 
+@pytest.mark.slow
 def test_withheld_stream_is_backed_off_while_others_are_served():
     me = up()
     both = Digest((*digest_of((1, 50)).entries, *digest_of((1, 5_000), origin="p").entries))
