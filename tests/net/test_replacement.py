@@ -107,7 +107,7 @@ def assert_one_link(a, b):
 # --- simultaneous dials ---------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("apart_s", sweep([0.0, 0.001, 0.01, 0.05], ci=[0.0, 0.05]))
+@pytest.mark.parametrize("apart_s", rest_slow([0.0, 0.001, 0.01, 0.05]))
 @pytest.mark.parametrize("jitter_s", [0.0, 0.004, 0.03])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_simultaneous_dials_leave_one_link_and_deliver_exactly_once(seed, jitter_s, apart_s):
