@@ -44,6 +44,7 @@ async def test_released_publisher_feeds_a_group(start, released, tmp_path):  # n
     assert {name for _, name in handled} == {"b", "late"}
 
 
+# Publishers are keepers since 0.4.0.
 @release_sweep("0.3.0", "0.4.0")
 @pytest.mark.parametrize("has_keeper", [True, False])
 async def test_released_publisher_needs_a_named_keeper_unless_it_is_one(

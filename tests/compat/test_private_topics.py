@@ -115,6 +115,7 @@ async def test_non_reader_never_holds_the_plaintext(start, tmp_path):
     assert await relay.stats("topic_keys", "sealed_unreadable") == [0, 0]
 
 
+# 0.2.0 is the last release without private topics.
 @release_sweep("0.1.0", "0.2.0")
 async def test_released_node_relays_sealed_bundles_and_loses_no_public_message(
     start, released, tmp_path

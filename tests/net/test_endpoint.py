@@ -621,8 +621,8 @@ def test_random_datagrams_raise_nothing_and_leave_no_state():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("count", [10, 150])
-def test_repeated_connects_leak_nothing(count):
+def test_repeated_connects_leak_nothing():
+    count = 150
     net = Net()
     a, b = net.pair()
     for number in range(count):

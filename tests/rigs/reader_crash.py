@@ -1,8 +1,8 @@
 """Runs a node's persistence layer repeatedly, killing the process at each SQLite call in turn.
 
-    python -m tests.rigs.reader_crash <directory> <step>
+    python -m tests.rigs.reader_crash <directory>
 
-Only every `step`-th call is a crash point. Each run receives the remote messages that it has not
+Each call in turn is the crash point. Each run receives the remote messages that it has not
 seen, publishes its own, and feeds a durable subscription. The first run acknowledges every other
 message and is killed. The second and third acknowledge everything and finish.
 
@@ -211,10 +211,10 @@ def crash_and_restart(directory, report):
 
 
 def main():
-    directory, step = Path(sys.argv[1]), int(sys.argv[2])
+    directory = Path(sys.argv[1])
     found, call, killed = {}, 0, True
     while killed:
-        call += step
+        call += 1
         for at in ("before", "after"):
             events = found[f"{call}-{at}"] = []
             CrashingConnection.hook = staticmethod(crash_hook)

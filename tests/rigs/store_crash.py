@@ -1,8 +1,8 @@
 """Runs SCRIPT repeatedly, killing the process at each SQLite call in turn.
 
-    python -m tests.rigs.store_crash <directory> <step>
+    python -m tests.rigs.store_crash <directory>
 
-Only every `step`-th call is a crash point. Each run is forked, because starting an interpreter
+Each call in turn is the crash point. Each run is forked, because starting an interpreter
 takes longer than the run. Prints a JSON object that maps each crash point, such as "7-before" or
 "7-after", to the number of batches reported as committed. Each run leaves its files in a directory
 of that name.
@@ -67,10 +67,10 @@ def crash(directory, call, at):
 
 
 def main():
-    directory, step = Path(sys.argv[1]), int(sys.argv[2])
+    directory = Path(sys.argv[1])
     commits, call, killed = {}, 0, True
     while killed:
-        call += step
+        call += 1
         for at in ("before", "after"):
             name = f"{call}-{at}"
             killed, commits[name] = crash(directory / name, call, at)

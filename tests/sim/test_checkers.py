@@ -153,7 +153,7 @@ def test_report_counts_redundant_copies_and_hops():
 # --- randomized runs ------------------------------------------------------------------------------
 
 
-# The cheapest of the first 25 seeds.
+# The cheapest of the first 25 seeds, except the two that test_golden.py runs.
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [6, 10, 16, 1, 7, 11])
 def test_randomized_run_holds_all_invariants_and_converges(seed):

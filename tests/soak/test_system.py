@@ -71,6 +71,7 @@ def test_scenario_keeps_every_invariant(name, seed):
         assert outcome.counts["repeated"] < outcome.counts["messages"] / 5
 
 
+# CI's seeds, with the durable ones below, have every feature that the others have.
 @pytest.mark.parametrize(
     "seed", sweep([8, 39, 3, 6, 7, 11, 13, 15, 19, 29, 40, 134], ci=[8, 39, 7, 19, 40, 134])
 )

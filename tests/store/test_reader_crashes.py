@@ -7,23 +7,24 @@ from pathlib import Path
 
 import pytest
 
-from tests.rigs.marks import sweep
 from tests.rigs.reader_crash import MESSAGES, OWN
+
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.fixture(scope="module", params=sweep([7, 1], ci=[7]), ids="step {}".format)
-def crashes(request, tmp_path_factory):
+@pytest.fixture(scope="module")
+def crashes(tmp_path_factory):
     """Map each crash point to its events, in order: (run, kind, *message)."""
-    directory, step = tmp_path_factory.mktemp("crashes"), request.param
+    directory = tmp_path_factory.mktemp("crashes")
     done = subprocess.run(
-        [sys.executable, "-m", "tests.rigs.reader_crash", str(directory), str(step)],
+        [sys.executable, "-m", "tests.rigs.reader_crash", str(directory)],
         cwd=ROOT, capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
     found = {name: list(map(tuple, events)) for name, events in json.loads(done.stdout).items()}
-    assert len(found) > 60 // step
+    assert len(found) > 60
     return found
 
 
@@ -31,7 +32,6 @@ def of(events, kind, run=None):
     return [fields for number, each, *fields in events if each == kind and run in (None, number)]
 
 
-@pytest.mark.slow
 def test_accepted_broadcasts_are_never_lost_or_renumbered(crashes):
     total = 0
     for name, events in crashes.items():

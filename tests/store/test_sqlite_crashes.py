@@ -11,7 +11,6 @@ from random import Random
 import pytest
 
 from plumtree_quic.errors import StoreError
-from tests.rigs.marks import sweep
 from tests.rigs.store import SCRIPT, memory_states, opened, run_script, sqlite_store, state, streams
 
 ROOT = Path(__file__).parents[2]
@@ -39,15 +38,14 @@ def test_run_without_a_crash_matches_the_memory_store(tmp_path, states):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("step", sweep([17, 1], ci=[17]))
-def test_reported_commits_survive_kill_9_at_any_call(tmp_path, states, step):
+def test_reported_commits_survive_kill_9_at_any_call(tmp_path, states):
     done = subprocess.run(
-        [sys.executable, "-m", "tests.rigs.store_crash", str(tmp_path), str(step)],
+        [sys.executable, "-m", "tests.rigs.store_crash", str(tmp_path)],
         cwd=ROOT, capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
     commits = json.loads(done.stdout)
-    assert len(commits) > 150 // step
+    assert len(commits) > 150
     found = set()
     for name, reported in commits.items():
         directory = tmp_path / name
@@ -63,8 +61,7 @@ def test_reported_commits_survive_kill_9_at_any_call(tmp_path, states, step):
             run_script(store, start=count)
         assert recover(tmp_path / "copy") == states[-1], f"{name}: cannot resume from batch {count}"
         shutil.rmtree(tmp_path / "copy")
-    if step == 1:
-        assert found == set(range(len(SCRIPT) + 1))
+    assert found == set(range(len(SCRIPT) + 1))
 
 
 @pytest.fixture(scope="module")

@@ -282,6 +282,7 @@ async def random_outages(seed):
         return sorted(lost, key=int)
 
 
+# Seed 2 reaches a rare branch in split_messages.py.
 @pytest.mark.parametrize("seed", sweep(range(10), ci=[0, 1, 2]))
 def test_random_outages_lose_nothing(seed):
     assert run_in_virtual_time(random_outages(seed), seed=seed) == []

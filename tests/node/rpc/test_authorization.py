@@ -44,11 +44,11 @@ def serve(server, name=CHARGE):
 
 @pytest.mark.slow
 @pytest.mark.threat("policy")
-@pytest.mark.parametrize("calls", [30, 1_000])
-async def test_impostor_receives_no_calls(pki, calls):
+async def test_impostor_receives_no_calls(pki):
     """A member registers a private handler without permission. `request` raises `NotAllowed`, and
     `request_any` and `request_all` skip it.
     """
+    calls = 1_000
     # The impostor ignores the policy.
     web, billing, impostor = guarded(pki, "web"), guarded(pki, "billing"), node(pki, "x", CONFIG)
     served, stolen = serve(billing), serve(impostor)

@@ -127,6 +127,7 @@ def check_routine(seed):
         assert group.reported_count == 0
 
 
+# The later ranges in CI reach rare branches of the handover.
 @pytest.mark.slow
 @pytest.mark.parametrize("first_seed", sweep(range(0, 2_000, SEEDS_PER_TEST), ci=[0, 500, 1_000]))
 def test_no_message_is_lost_in_silence(first_seed):
