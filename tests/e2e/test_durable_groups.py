@@ -13,13 +13,13 @@ import pytest
 
 from tests.e2e import durable_worker
 from tests.e2e.durable_worker import RATE, TOPIC
+from tests.rigs.marks import sweep
 from tests.rigs.site import ALLOW_ALL, Site
 from tests.rigs.waiting import WAIT_S
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 REPLICAS = 3
-OUTAGES = 5
 # The publisher pauses above this backlog. Otherwise replicas that get too little CPU for the full
 # rate would never catch up.
 MAX_BACKLOG = 4 * RATE
@@ -147,16 +147,19 @@ async def shop(tmp_path):
         await shop.close()
 
 
-async def test_no_accepted_message_is_lost_when_all_replicas_and_the_publisher_are_killed(shop):
+@pytest.mark.parametrize("outages", sweep([3, 5], ci=[3]))
+async def test_no_accepted_message_is_lost_when_all_replicas_and_the_publisher_are_killed(
+    shop, outages
+):
     await shop.start_publisher()
     await shop.start_replicas()
     await shop.wait_until_ready()
     await shop.handle_new()
 
-    for outage in range(OUTAGES):
+    for outage in range(outages):
         await shop.kill(*shop.replicas)
         await shop.accept_more()
-        if outage == OUTAGES // 2:
+        if outage == outages // 2:
             # No process is left, so the backlog, its keys and the position must come from disk.
             await shop.kill(shop.publisher)
             await shop.start_publisher()

@@ -10,10 +10,10 @@ import pytest
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig
 from plumtree_quic.security.certs import DevCa
 from tests.rigs import map_service
+from tests.rigs.marks import sweep
 from tests.rigs.waiting import WAIT_S
 
 pytestmark = pytest.mark.slow
-RESTARTS = 20
 
 
 class Replica:
@@ -49,7 +49,8 @@ class Replica:
         return self.path.with_suffix(".out").read_text().splitlines()
 
 
-async def test_rolling_restarts_cause_no_error(tmp_path):
+@pytest.mark.parametrize("restarts", sweep([4, 20], ci=[4]))
+async def test_rolling_restarts_cause_no_error(tmp_path, restarts):
     ca = DevCa.create(tmp_path / "ca")
     ca.issue("web")
     ca.issue("shop")
@@ -79,16 +80,16 @@ async def test_rolling_restarts_cause_no_error(tmp_path):
             await start_replica()
             async with asyncio.TaskGroup() as tasks:
                 sent = tasks.create_task(load())
-                for index in range(RESTARTS):
+                for index in range(restarts):
                     await start_replica()
                     lines.update(await replicas[index].stop())
                 is_done.set()
             await shop.drain()
-            for replica in replicas[RESTARTS:]:
+            for replica in replicas[restarts:]:
                 lines.update(await replica.stop())
         finally:
             for replica in replicas:
                 replica.process.kill()
                 replica.process.join()
-    assert lines.pop("subscriber on") >= sent.result() > RESTARTS
+    assert lines.pop("subscriber on") >= sent.result() > restarts
     assert lines.keys() == {f"{number} on" for number in range(sent.result())}

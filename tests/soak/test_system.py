@@ -126,7 +126,7 @@ def test_saturated_links_keep_every_invariant_among_many_features():
     assert outcome.counts["saturations"]
 
 
-@pytest.mark.parametrize("seed", sweep([2, 39, 12, 40, 74], ci=[39, 40, 74]))
+@pytest.mark.parametrize("seed", sweep([2, 39, 12, 40, 74], ci=[39, 12, 40, 74]))
 def test_durable_seed_keeps_every_invariant(seed):
     outcome = run(make_plan(seed, ["durable"], without=["threads", "names"]))
     assert_passed(outcome)
@@ -229,7 +229,9 @@ MECHANISMS = {
 }
 
 
-@pytest.mark.parametrize("name", MECHANISMS)
+@pytest.mark.parametrize(
+    "name", sweep(MECHANISMS, ci=["new_reader", "large_in_transit", "down_for_days"])
+)
 def test_scenario_fails_without_its_mechanism(monkeypatch, impatient, name):
     replacement, invariants = MECHANISMS[name]
     monkeypatch.setattr(*replacement)

@@ -129,7 +129,9 @@ def test_story_ends_with_its_verdict_and_ignores_the_users_settings(start):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("arguments", [(), ("--keep-running",)])
+@pytest.mark.parametrize(
+    "arguments", [pytest.param((), marks=pytest.mark.soak), ("--keep-running",)]
+)
 def test_demo_fails_if_a_receiver_dies_too(start, arguments):
     run = start(*arguments, script=WITH_KILL)
     run.read_until("with SIGKILL")
