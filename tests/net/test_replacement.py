@@ -17,7 +17,7 @@ from plumtree_quic.net.interface import FrameReceived, LinkDown, LinkReplaced, L
 from plumtree_quic.net.link import LIVENESS_TIMEOUT_S, CloseCode, LinkState
 from plumtree_quic.wire import build_bundle
 from tests.rigs import inside
-from tests.rigs.marks import rest_slow, sweep
+from tests.rigs.marks import rest_slow
 from tests.rigs.virtual_net import EPOCH, Net, Node, direct
 
 SEEDS = rest_slow(range(4), quick=2)  # Parity selects the side that dials.
