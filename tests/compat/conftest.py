@@ -23,20 +23,19 @@ BASE_ENVIRON = {
 }
 
 
-def since(first):
+def since(first, *, ci=None):
     """Return a mark that limits a test to the release `first` and later ones."""
-    return between(first, RELEASES[-1])
+    return between(first, RELEASES[-1], ci=ci)
 
 
-def between(first, last):
-    """Return a mark that limits a test to the releases from `first` to `last`."""
+def between(first, last, *, ci=None):
+    """Return a mark that limits a test to the releases from `first` to `last`.
+
+    With `ci`, CI runs only those releases and `last`. See `sweep`.
+    """
     releases = RELEASES[RELEASES.index(first) : RELEASES.index(last) + 1]
-    return pytest.mark.parametrize("release", releases, indirect=True)
-
-
-def release_sweep(*boundaries):
-    """Return a mark that limits CI to `boundaries` and the latest release. See `sweep`."""
-    releases = sweep(RELEASES, ci=[*boundaries, RELEASES[-1]])
+    if ci is not None:
+        releases = sweep(releases, ci=[*ci, last])
     return pytest.mark.parametrize("release", releases, indirect=True)
 
 

@@ -76,7 +76,7 @@ async def test_released_node_is_called_too_old_and_keeps_the_connection(released
         assert "too old for this command" in capsys.readouterr().err
 
 
-@between("0.2.0", "0.4.0")
+@between("0.2.0", "0.4.0", ci=["0.2.0"])
 async def test_released_node_is_too_old_for_failed_jobs(released, tmp_path, capsys):
     many_ids = [f"a/1/{seq}" for seq in range(100_000)]
     async with released_node(released, tmp_path), AsyncClient(tmp_path, timeout=WAIT_S) as client:
@@ -96,7 +96,7 @@ async def test_released_client_sees_a_full_outbox_as_a_store_error(released, pki
         assert await run_client(REJECTED_CLIENT, released, tmp_path) == b"StoreError True\n"
 
 
-@between("0.2.0", "0.4.0")
+@between("0.2.0", "0.4.0", ci=["0.2.0"])
 async def test_losses_are_not_reported_until_the_node_is_upgraded(
     released, pki, tmp_path, monkeypatch
 ):

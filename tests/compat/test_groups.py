@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from plumtree_quic import MemoryStore, Node, PlumtreeConfig, QuicConfig
-from tests.compat.conftest import release_sweep
+from tests.compat.conftest import since
 from tests.compat.test_private_topics import start  # noqa: F401
 from tests.rigs.durable import logged
 from tests.rigs.waiting import until
@@ -14,7 +14,7 @@ from tests.rigs.waiting import until
 pytestmark = pytest.mark.slow
 
 
-@release_sweep("0.1.0")
+@since("0.1.0", ci=["0.1.0"])
 async def test_released_publisher_feeds_a_group(start, released, tmp_path):  # noqa: F811
     publisher, handled, gate = await start("a", environ=released), [], asyncio.Event()
 
@@ -45,7 +45,7 @@ async def test_released_publisher_feeds_a_group(start, released, tmp_path):  # n
 
 
 # Publishers are keepers since 0.4.0.
-@release_sweep("0.3.0", "0.4.0")
+@since("0.1.0", ci=["0.3.0", "0.4.0"])
 @pytest.mark.parametrize("has_keeper", [True, False])
 async def test_released_publisher_needs_a_named_keeper_unless_it_is_one(
     has_keeper,
@@ -95,7 +95,7 @@ async def test_released_publisher_needs_a_named_keeper_unless_it_is_one(
     assert await publisher.stats("strikes", "links_down_protocol_error", "errors") == [0, 0, 0]
 
 
-@release_sweep("0.1.0")
+@since("0.1.0", ci=["0.1.0"])
 async def test_released_seed_relays_a_shared_map_and_stays_healthy(start, released, tmp_path):  # noqa: F811
     seed = await start("relay", environ=released)
 

@@ -12,7 +12,7 @@ from tests.rigs.waiting import until
 
 
 @pytest.mark.slow
-@between("0.1.0", "0.4.0")
+@between("0.1.0", "0.4.0", ci=["0.1.0"])
 async def test_link_to_a_release_closes_without_a_handshake(released, tmp_path, cluster):  # noqa: F811
     ca_dir = tmp_path / "ca"
     ca = DevCa.create(ca_dir)

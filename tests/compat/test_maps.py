@@ -10,7 +10,7 @@ from tests.compat.test_private_topics import Member
 from tests.rigs.private import policy_text
 from tests.rigs.site import Site
 
-pytestmark = [pytest.mark.slow, since("0.3.0")]
+pytestmark = pytest.mark.slow
 
 
 def old_author(release):
@@ -46,6 +46,7 @@ async def start(request, tmp_path):
         await copy.kill()
 
 
+@since("0.3.0", ci=["0.3.0"])
 async def test_copies_converge_by_repair(start, release, released, current):
     old, new = await asyncio.gather(start("old", released), start("new", current))
     await old.run("put a old", "put b old", "put c old")
@@ -58,6 +59,7 @@ async def test_copies_converge_by_repair(start, release, released, current):
     assert await new.run("authors") == [f"a={author}", "b=new", "d=new", f"e={author}"]
 
 
+@since("0.3.0", ci=["0.3.0"])
 async def test_copies_converge_by_broadcast(start, released, current):
     old, new = await asyncio.gather(start("old", released), start("new", current))
     await old.run("stop_comparing")
@@ -68,6 +70,7 @@ async def test_copies_converge_by_broadcast(start, released, current):
     assert await new.run("authors") == ["a=new", "b=old"]
 
 
+@since("0.3.0")
 async def test_file_survives_an_upgrade_and_a_rollback(start, release, released, current):
     copy = await start("old", released)
     await copy.run("put a 1", "put b 1", "delete b")

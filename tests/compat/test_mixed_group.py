@@ -97,7 +97,7 @@ async def shop(tmp_path):
 
 
 @pytest.mark.slow
-@since("0.3.0")
+@since("0.3.0", ci=["0.3.0"])
 @pytest.mark.parametrize("direction", ["upgrade", "rollback"])
 async def test_group_survives_joins_a_graceful_leave_and_a_crash(
     shop, released, current, direction

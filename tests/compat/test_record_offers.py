@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from plumtree_quic.messages.membership import Records
+from tests.compat.conftest import since
 from tests.rigs import inside
 from tests.rigs.site import Site
 from tests.rigs.waiting import WAIT_S, linked, until
@@ -27,6 +28,7 @@ asyncio.run(main())
 
 
 @pytest.mark.slow
+@since("0.1.0", ci=["0.1.0"])
 async def test_old_node_keeps_its_links_after_an_offer(released, tmp_path, monkeypatch):
     site, offered = Site(tmp_path, "a", "b", "old"), []
     async with site.node("a") as a, site.node("b") as b:

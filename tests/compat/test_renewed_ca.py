@@ -11,7 +11,7 @@ from tests.rigs.pki import Pki
 
 
 @pytest.mark.slow
-@since("0.3.0")
+@since("0.3.0", ci=["0.3.0"])
 async def test_release_accepts_a_chain_with_two_versions_of_a_ca(
     released,
     current,

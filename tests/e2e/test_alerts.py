@@ -2,22 +2,18 @@
 
 import pytest
 
-from tests.rigs.marks import needs_prometheus
+from tests.rigs.marks import needs_prometheus, sweep
 from tests.soak import alerts
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), needs_prometheus]
 
 
-async def test_rolling_update_fires_no_alert():
-    assert await alerts.run(rate=20.0) == []
+@pytest.mark.parametrize("rate", sweep([5.0, 20.0], ci=[5.0]))
+async def test_rolling_update_fires_no_alert(rate):
+    assert await alerts.run(rate=rate) == []
 
 
-@pytest.mark.parametrize(
-    ("control", "expected"),
-    [
-        ("crash", "PlumtreeMemberDead is still pending"),
-        ("loss", "PlumtreeLosses lossy-6 subscription_dropped fired"),
-    ],
-)
-async def test_control_fails_the_run(control, expected):
-    assert expected in await alerts.run(rounds=0, rate=20.0, control=control)
+async def test_each_control_raises_its_alert():
+    problems = await alerts.run(rounds=0, rate=2.0, controls=["loss", "crash"])
+    assert "PlumtreeLosses lossy-6 subscription_dropped fired" in problems
+    assert "PlumtreeMemberDead is still pending" in problems

@@ -1,4 +1,4 @@
-"""A shared map of 10,000 values in eight real processes."""
+"""A shared map of 10,000 values in real processes."""
 
 import asyncio
 import contextlib
@@ -10,6 +10,7 @@ import pytest
 
 from plumtree_quic.security.certs import DevCa
 from tests.rigs import clients
+from tests.rigs.marks import sweep
 from tests.rigs.waiting import WAIT_S
 
 pytestmark = pytest.mark.slow
@@ -34,7 +35,8 @@ node.run(main)
 """
 
 
-async def test_map_reaches_joiners_and_survives_a_restart_under_a_new_ca(tmp_path):
+@pytest.mark.parametrize("joiners", sweep(["bc", "bcdefgh"], ci=["bc"]))
+async def test_map_reaches_joiners_and_survives_a_restart_under_a_new_ca(tmp_path, joiners):
     with socket.socket(type=socket.SOCK_DGRAM) as probe:
         probe.bind(("127.0.0.1", 0))
         seed = f"127.0.0.1:{probe.getsockname()[1]}"
@@ -63,11 +65,12 @@ async def test_map_reaches_joiners_and_survives_a_restart_under_a_new_ca(tmp_pat
     try:
         new_ca()
         await start("a", len(VALUES))
-        for name in "bcdefgh":
+        for name in joiners:
             await start(name)
         await kill_all()
         new_ca()
         await start("a")
-        await asyncio.gather(*map(start, "bcdefgi"))
+        # The last joiner is replaced by one without a stored copy.
+        await asyncio.gather(*map(start, [*joiners[:-1], "i"]))
     finally:
         await kill_all()

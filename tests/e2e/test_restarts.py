@@ -9,12 +9,12 @@ import sys
 import pytest
 
 from plumtree_quic import MemberState, Node, PlumtreeConfig, QuicConfig
+from tests.rigs.marks import sweep
 from tests.rigs.waiting import WAIT_S, until
 
 pytestmark = pytest.mark.slow
 
-RESTARTS = 6
-REQUESTS = 9_000
+REQUESTS_PER_RESTART = 1_500
 BACKLOG, WORK_S = 50, 0.02
 
 SERVICE = """
@@ -87,12 +87,13 @@ async def services(files):
                 await process.communicate()
 
 
-async def test_rolling_restarts_fail_no_request_and_run_no_handler_twice(services):
+@pytest.mark.parametrize("restart_count", sweep([2, 6], ci=[2]))
+async def test_rolling_restarts_fail_no_request_and_run_no_handler_twice(services, restart_count):
     numbers, restarts, replied = itertools.count(), 0, 0
 
     async def send_requests():
         nonlocal replied
-        while restarts < RESTARTS or replied < REQUESTS:
+        while restarts < restart_count or replied < restart_count * REQUESTS_PER_RESTART:
             payload = b"%d" % next(numbers)
             assert await services.node.request_any(payload, handler="work") == payload
             replied += 1
@@ -102,9 +103,9 @@ async def test_rolling_restarts_fail_no_request_and_run_no_handler_twice(service
     async with asyncio.TaskGroup() as group:
         for _ in range(32):
             group.create_task(send_requests())
-        for name in "bc" * (RESTARTS // 2):
+        for name in "bc" * (restart_count // 2):
             # Spread the restarts evenly over the requests.
-            due = (restarts + 0.5) * REQUESTS / RESTARTS
+            due = (restarts + 0.5) * REQUESTS_PER_RESTART
             await until(lambda due=due: replied >= due)
             await services.stop(name)
             await services.start(name)
@@ -113,7 +114,8 @@ async def test_rolling_restarts_fail_no_request_and_run_no_handler_twice(service
     assert services.processed() == dict.fromkeys(range(replied), 1)
 
 
-async def test_subscriber_with_a_backlog_processes_each_message_once(services):
+@pytest.mark.parametrize("restart_count", sweep([2, 6], ci=[2]))
+async def test_subscriber_with_a_backlog_processes_each_message_once(services, restart_count):
     sent = 0
 
     async def publish(count):
@@ -122,7 +124,7 @@ async def test_subscriber_with_a_backlog_processes_each_message_once(services):
         sent += count
 
     await services.start("b", STORAGE__ENABLED="true")
-    for _ in range(RESTARTS):
+    for _ in range(restart_count):
         before = sent
         await publish(BACKLOG)
         await until(lambda before=before: before in services.processed())
@@ -135,5 +137,5 @@ async def test_subscriber_with_a_backlog_processes_each_message_once(services):
         await services.start("b", STORAGE__ENABLED="true")
     await until(lambda: len(services.processed()) == sent)
     await services.stop("b")
-    print(f"{sent} messages across {RESTARTS} restarts")
+    print(f"{sent} messages across {restart_count} restarts")
     assert services.processed() == dict.fromkeys(range(sent), 1)

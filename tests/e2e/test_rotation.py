@@ -9,10 +9,10 @@ from plumtree_quic.cli.bench.local import measure
 from plumtree_quic.cli.bench.processes import local_cluster
 from plumtree_quic.cli.bench.workload import Workload
 from plumtree_quic.security.certs import DevCa
+from tests.rigs.marks import sweep
 from tests.rigs.waiting import WAIT_S, until
 
 NODES = 4
-RATE = 200.0
 SECONDS = 12
 
 
@@ -68,8 +68,9 @@ async def replaced_links(worker):
 
 
 @pytest.mark.slow
-async def test_rotating_all_certificates_and_the_ca_loses_no_message():
-    workload = Workload(messages=int(RATE * SECONDS), size=256, rate=RATE, publishers=NODES)
+@pytest.mark.parametrize("rate", sweep([50.0, 200.0], ci=[50.0]))
+async def test_rotating_all_certificates_and_the_ca_loses_no_message(rate):
+    workload = Workload(messages=int(rate * SECONDS), size=256, rate=rate, publishers=NODES)
     async with local_cluster() as cluster:
         new = DevCa.create(cluster.directory / "new", trust_domain="cluster")
         old = cluster.directory / "old"

@@ -1,5 +1,6 @@
 """Splits a parametrization between `scripts/test`, `scripts/test --all` and `scripts/soak`."""
 
+import itertools
 import shutil
 
 import pytest
@@ -18,6 +19,17 @@ def sweep(values, *, ci):
     """
     assert all(value in values for value in ci), f"{ci} is not a subset of {values}"
     return [value if value in ci else _marked(value, pytest.mark.soak) for value in values]
+
+
+def matrix(*, ci, **dimensions):
+    """Return a `parametrize` mark that sweeps every combination of the `dimensions`' values.
+
+    `ci` lists the combinations that CI runs, which must use each value at least once.
+    """
+    for (name, values), used in zip(dimensions.items(), zip(*ci, strict=True), strict=True):
+        assert all(value in used for value in values), f"CI leaves out a value of {name}"
+    combinations = list(itertools.product(*dimensions.values()))
+    return pytest.mark.parametrize(tuple(dimensions), sweep(combinations, ci=ci))
 
 
 def _marked(value, mark):

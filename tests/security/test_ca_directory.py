@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from plumtree_quic import CredentialsError
 from plumtree_quic.security import ca_directory
 from plumtree_quic.security.certs import DevCa
+from tests.rigs.marks import matrix
 
 WRITE_CALLS = (
     "open", "mkdir", "chmod", "fchown", "fsync", "link", "symlink", "replace", "unlink", "rmdir",
@@ -109,8 +110,19 @@ def run_with_fault(operation, directory, fault, step):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", ["error", "interrupt", "kill"])
-@pytest.mark.parametrize("operation", OPERATIONS)
+@matrix(
+    operation=OPERATIONS,
+    fault=["error", "interrupt", "kill"],
+    ci=[
+        ("create", "error"),
+        ("create", "kill"),
+        ("issue", "error"),
+        ("force", "error"),
+        ("renew", "error"),
+        ("renew", "kill"),
+        ("revoke", "interrupt"),
+    ],
+)
 def test_fault_at_any_step_changes_all_files_or_none(ca, tmp_path, monkeypatch, operation, fault):
     monkeypatch.setattr(os, "fsync", lambda descriptor: None)  # for speed
     move_behind_link(ca.directory / "b.key")

@@ -12,7 +12,7 @@ from plumtree_quic.node.state import NodeState
 from plumtree_quic.proto.effects import MemberUpdated
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.wire import read_data
-from tests.rigs.marks import rest_slow
+from tests.rigs.marks import rest_slow, sweep
 
 
 @pytest.fixture
@@ -73,7 +73,7 @@ def test_occasional_changes_reach_all_members_within_a_second(metadata_of, nodes
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("after_s", [0.01, 0.0, 0.005, 0.02, 0.05, 0.2])
+@pytest.mark.parametrize("after_s", sweep([0.01, 0.0, 0.005, 0.02, 0.05, 0.2], ci=[0.01, 0.0, 0.2]))
 def test_handler_added_during_the_join_reaches_all_members(metadata_of, after_s):
     cluster = Cluster(seed=4)
     cluster.start_converged(24)

@@ -17,6 +17,7 @@ from plumtree_quic.proto.membership.seeds import (
 )
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.world import sim_id
+from tests.rigs.marks import sweep
 
 pytestmark = pytest.mark.slow
 
@@ -168,7 +169,7 @@ SHAPES = {
 }
 
 
-@pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.parametrize("shape", sweep(SHAPES, ci=["halves", "all_isolated"]))
 def test_partition_heals_automatically(shape):
     cluster = Cluster(seed=8)
     cluster.start_converged(NODES)

@@ -196,7 +196,7 @@ async def is_ready(pod):
         return False
 
 
-async def update(shop, rounds, control):
+async def update(shop, rounds, controls):
     for replica in REPLICAS:
         await shop.start(shop.new_pod(replica))
     await asyncio.sleep(STEP_S)
@@ -204,12 +204,12 @@ async def update(shop, rounds, control):
         for pod in list(shop.pods):
             await shop.replace(pod)
             await asyncio.sleep(STEP_S)
-    if control == "crash":
+    if "loss" in controls:
+        await shop.start(shop.new_pod(Replica("lossy")))
+    if "crash" in controls:
         pod = next(each for each in shop.pods if each.replica.role == "audit")
         await shop.kill(pod)
         shop.remove(pod)
-    elif control == "loss":
-        await shop.start(shop.new_pod(Replica("lossy")))
     await asyncio.sleep(SETTLE_S)
 
 
@@ -238,7 +238,7 @@ async def check(shop, query, period):
     return problems
 
 
-async def run(*, rounds=1, rate=50.0, control=None, report=lambda text: None):
+async def run(*, rounds=1, rate=50.0, controls=(), report=lambda text: None):
     """Run the update, and return the problems."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
@@ -246,7 +246,7 @@ async def run(*, rounds=1, rate=50.0, control=None, report=lambda text: None):
         started = time.monotonic()
         try:
             async with prometheus(folder, shop.targets_file, rules=RULES, host=HOST) as server:
-                await update(shop, rounds, control)
+                await update(shop, rounds, controls)
                 period = f"{time.monotonic() - started:.0f}s"
                 problems = await check(shop, server.query, period)
                 problems += await server.rule_problems()
@@ -270,6 +270,9 @@ def main():
     parser.add_argument("--rate", type=float, default=50.0, help="orders per second and publisher")
     parser.add_argument(
         "--control",
+        dest="controls",
+        action="append",
+        default=[],
         choices=("crash", "loss"),
         help="end with a kill -9 or with lost messages, which must fail the run",
     )

@@ -71,10 +71,8 @@ def test_scenario_keeps_every_invariant(name, seed):
         assert outcome.counts["repeated"] < outcome.counts["messages"] / 5
 
 
-# CI's seeds, with the durable ones below, have every feature that the others have.
-@pytest.mark.parametrize(
-    "seed", sweep([8, 39, 3, 6, 7, 11, 13, 15, 19, 29, 40, 134], ci=[8, 39, 7, 19, 40, 134])
-)
+# The seeds that CI leaves out have no feature that this file's other tests lack.
+@pytest.mark.parametrize("seed", sweep([8, 39, 3, 6, 7, 11, 13, 15, 19, 29, 40, 134], ci=[19, 40]))
 def test_seed_keeps_every_invariant(seed):
     assert_passed(run(make_plan(seed, without=["durable", "threads", "names"])))
 
@@ -110,7 +108,7 @@ def test_graceful_cannot_be_combined_with_faults(arguments, capsys):
     assert "error: --graceful" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("fault", ["restarts", "crashes"])
+@pytest.mark.parametrize("fault", sweep(["restarts", "crashes"], ci=["restarts"]))
 def test_seeds_that_are_given_by_name_keep_every_invariant(fault):
     assert_passed(run(make_plan(8, ["names", fault], without=["durable", "threads"])))
 
@@ -126,7 +124,7 @@ def test_saturated_links_keep_every_invariant_among_many_features():
     assert outcome.counts["saturations"]
 
 
-@pytest.mark.parametrize("seed", sweep([2, 39, 12, 40, 74], ci=[39, 12, 40, 74]))
+@pytest.mark.parametrize("seed", sweep([2, 39, 12, 40, 74], ci=[39, 12, 40]))
 def test_durable_seed_keeps_every_invariant(seed):
     outcome = run(make_plan(seed, ["durable"], without=["threads", "names"]))
     assert_passed(outcome)
@@ -323,7 +321,7 @@ def test_unreadable_message_without_a_report_is_noticed(monkeypatch, impatient):
     assert run_scenario("key_withheld").invariants == {"losses are reported"}
 
 
-@pytest.mark.parametrize("name", ["keeper_returns", "named_keeper"])
+@pytest.mark.parametrize("name", sweep(["keeper_returns", "named_keeper"], ci=["keeper_returns"]))
 def test_keeper_that_does_not_offer_is_noticed(monkeypatch, impatient, name):
     monkeypatch.setattr(KeptGroup, "next_due", lambda _: None)
     monkeypatch.setattr(KeptGroup, "_barriers", lambda *_: ())

@@ -4,6 +4,7 @@ import pytest
 
 from plumtree_quic.net.engine.aioquic.congestion import NAME as OURS
 from tests.rigs.bottleneck import Bottleneck, Flow, throughputs
+from tests.rigs.marks import sweep
 
 pytestmark = [pytest.mark.slow, pytest.mark.aioquic]
 
@@ -14,7 +15,7 @@ WINDOW = 262_144
 FULL = WINDOW / 0.1
 
 
-@pytest.mark.parametrize("loss", [0.01, 0.001, 0.03, 0.05])
+@pytest.mark.parametrize("loss", sweep([0.01, 0.001, 0.03, 0.05], ci=[0.001, 0.05]))
 def test_random_loss_keeps_most_throughput_on_an_uncongested_path(loss):
     line = Bottleneck(loss=loss)
     assert throughputs(line, [Flow(line, OURS, window_bytes=WINDOW)], 5, after_s=5)[0] > 0.7 * FULL
@@ -34,7 +35,7 @@ def test_random_loss_keeps_half_of_a_saturated_bottleneck(loss):
     assert throughputs(line, [Flow(line, OURS)], 10, after_s=5)[0] > 0.5 * MBIT_20
 
 
-@pytest.mark.parametrize("queue", [50_000, 125_000, 250_000])
+@pytest.mark.parametrize("queue", sweep([50_000, 125_000, 250_000], ci=[50_000, 250_000]))
 def test_competing_reno_flow_keeps_its_share(queue):
     """Measured over a minute, because a window takes over ten seconds to recover."""
     line = Bottleneck(rate=MBIT_20, queue=queue)

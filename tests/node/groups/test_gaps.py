@@ -11,6 +11,7 @@ from plumtree_quic.testing import cluster
 from tests.node.groups.test_durable_joins import drop_later_chunks, private  # noqa: F401
 from tests.node.pubsub.test_large import stop_before
 from tests.rigs.durable import KEYS, Shop
+from tests.rigs.marks import matrix
 from tests.rigs.private import drop_keys, virtual
 from tests.rigs.workers import Worker
 
@@ -217,9 +218,17 @@ async def test_replica_that_cannot_get_the_key_of_a_forwarded_message_works_on_o
         assert (shop.missing, shop.repeats, +shop.losses) == ([], 0, {})
 
 
-@pytest.mark.parametrize("ending", ["rolling update", "early stop", "crash"])
-@pytest.mark.parametrize("order", ["fifo", "unordered"])
-@pytest.mark.parametrize("padding", [0, 200_000])
+@matrix(
+    padding=[0, 200_000],
+    order=["fifo", "unordered"],
+    ending=["rolling update", "early stop", "crash"],
+    ci=[
+        (0, "fifo", "early stop"),
+        (0, "unordered", "crash"),
+        (200_000, "fifo", "rolling update"),
+        (200_000, "fifo", "crash"),
+    ],
+)
 @virtual
 async def test_joining_replica_takes_the_backlog_when_its_key_is_late(
     padding,
