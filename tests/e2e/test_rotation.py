@@ -1,4 +1,4 @@
-"""Four node processes rotate their certificates and then their CA, at 200 messages per second."""
+"""Four node processes rotate their certificates and then their CA, under load."""
 
 import asyncio
 from types import SimpleNamespace

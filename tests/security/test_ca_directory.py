@@ -119,6 +119,7 @@ def run_with_fault(operation, directory, fault, step):
         ("issue", "error"),
         ("force", "error"),
         ("renew", "error"),
+        ("renew", "interrupt"),
         ("renew", "kill"),
         ("revoke", "interrupt"),
     ],

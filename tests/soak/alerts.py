@@ -272,9 +272,9 @@ def main():
         "--control",
         dest="controls",
         action="append",
-        default=[],
+        default=argparse.SUPPRESS,
         choices=("crash", "loss"),
-        help="end with a kill -9 or with lost messages, which must fail the run",
+        help="end with a kill -9 or with lost messages, which must fail the run; repeatable",
     )
     options = parser.parse_args()
     if options.rounds < 0 or options.rate <= 0:

@@ -71,7 +71,7 @@ def test_scenario_keeps_every_invariant(name, seed):
         assert outcome.counts["repeated"] < outcome.counts["messages"] / 5
 
 
-# The seeds that CI leaves out have no feature that this file's other tests lack.
+# CI's other tests in this file cover every feature of the omitted seeds.
 @pytest.mark.parametrize("seed", sweep([8, 39, 3, 6, 7, 11, 13, 15, 19, 29, 40, 134], ci=[19, 40]))
 def test_seed_keeps_every_invariant(seed):
     assert_passed(run(make_plan(seed, without=["durable", "threads", "names"])))
@@ -108,7 +108,7 @@ def test_graceful_cannot_be_combined_with_faults(arguments, capsys):
     assert "error: --graceful" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("fault", sweep(["restarts", "crashes"], ci=["restarts"]))
+@pytest.mark.parametrize("fault", ["restarts", "crashes"])
 def test_seeds_that_are_given_by_name_keep_every_invariant(fault):
     assert_passed(run(make_plan(8, ["names", fault], without=["durable", "threads"])))
 

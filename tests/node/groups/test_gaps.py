@@ -223,6 +223,7 @@ async def test_replica_that_cannot_get_the_key_of_a_forwarded_message_works_on_o
     order=["fifo", "unordered"],
     ending=["rolling update", "early stop", "crash"],
     ci=[
+        (0, "fifo", "rolling update"),
         (0, "fifo", "early stop"),
         (0, "unordered", "crash"),
         (200_000, "fifo", "rolling update"),
