@@ -34,6 +34,7 @@ def run(*arguments):
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.soak  # CI runs the same phases with fewer nodes in the next test
 @pytest.mark.slow
 def test_cluster_beyond_a_full_mesh_survives_the_crash():
     result = run("-m", "benchmarks.grow", "--nodes", "22", "--wave", "8")

@@ -63,7 +63,7 @@ async def test_released_client_sees_a_shed_request_as_a_timeout(released, pki, t
     assert said == b"TimedOut TimedOut\n"
 
 
-@since("0.2.0")
+@since("0.2.0", ci=["0.2.0", "0.4.0"])
 async def test_released_node_gets_the_error_of_its_version(
     release, released, tmp_path, monkeypatch
 ):

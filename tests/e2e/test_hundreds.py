@@ -51,6 +51,7 @@ def test_usage_is_per_node_and_second():
     assert list(figures["max"].values()) == [0.3, 60.0, 12, 3.0, 6.0]
 
 
+@pytest.mark.soak  # CI kills nodes of the same overlay in test_twelve.py
 @pytest.mark.slow
 async def test_nine_nodes_in_three_processes_survive_the_loss_of_one_process():
     few_links = {"eager_fanout": 2, "lazy_fanout": 2, "max_peers": 6}

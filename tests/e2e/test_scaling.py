@@ -2,15 +2,14 @@
 
 import pytest
 
-from tests.rigs.marks import sweep
 from tests.soak.log_checker import Member, broken_rules
 from tests.soak.scaling import Plan, run
 
 
+@pytest.mark.soak  # CI scales a deployment up and down in tests/deploy/test_scaling.py
 @pytest.mark.slow
-@pytest.mark.parametrize("rate", sweep([20.0, 50.0], ci=[20.0]))
-async def test_scaling_one_identity_up_and_down_under_load_loses_nothing(rate):
-    record = await run(Plan(nodes=5, least=2, rate=rate), print)
+async def test_scaling_one_identity_up_and_down_under_load_loses_nothing():
+    record = await run(Plan(nodes=5, least=2), print)
     assert broken_rules(record) == []
     assert [phase.name for phase in record.phases] == ["scale up", "scale down"]
     assert record.figures["starts"] == 5

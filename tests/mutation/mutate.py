@@ -806,6 +806,7 @@ def run(base, path, source, tests):
         if source is not None:
             (copied / path).write_text(source)
         command = [sys.executable, "-m", "pytest", "-x", "-q", "-p", "no:cacheprovider"]
+        command += ["-m", ""]  # include the cases that CI leaves out
         done = subprocess.run(
             [*command, "-o", f"timeout={MAX_TEST_SECONDS}", *tests],
             cwd=copied,

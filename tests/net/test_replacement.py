@@ -17,7 +17,7 @@ from plumtree_quic.net.interface import FrameReceived, LinkDown, LinkReplaced, L
 from plumtree_quic.net.link import LIVENESS_TIMEOUT_S, CloseCode, LinkState
 from plumtree_quic.wire import build_bundle
 from tests.rigs import inside
-from tests.rigs.marks import rest_slow
+from tests.rigs.marks import rest_slow, sweep
 from tests.rigs.virtual_net import EPOCH, Net, Node, direct
 
 SEEDS = rest_slow(range(4), quick=2)  # Parity selects the side that dials.
@@ -108,7 +108,7 @@ def assert_one_link(a, b):
 
 
 @pytest.mark.parametrize("apart_s", rest_slow([0.0, 0.001, 0.01, 0.05]))
-@pytest.mark.parametrize("jitter_s", [0.0, 0.004, 0.03])
+@pytest.mark.parametrize("jitter_s", sweep([0.0, 0.004, 0.03], ci=[0.0, 0.03]))
 @pytest.mark.parametrize("seed", SEEDS)
 def test_simultaneous_dials_leave_one_link_and_deliver_exactly_once(seed, jitter_s, apart_s):
     net = Net(f"{seed} {apart_s}", jitter_s=jitter_s)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.rigs.marks import sweep
 from tests.soak.system.plan import LARGE_BYTES, Plan, with_needs
 from tests.soak.system.run import run
 
@@ -45,7 +46,7 @@ def trace_of(variant):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("variant", VARIANTS)
+@pytest.mark.parametrize("variant", sweep(VARIANTS, ci=["public"]))
 def test_seed_gives_the_same_trace_in_another_process(variant):
     hash_seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
     output = subprocess.check_output(

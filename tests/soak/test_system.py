@@ -182,6 +182,7 @@ def test_durability_leaves_the_rest_of_a_plan_as_it_is():
 
 
 # --- faults in the product are noticed ------------------------------------------------------------
+# These test the checker, not the product, so the most expensive ones run only in scripts/soak.
 
 
 @pytest.fixture
@@ -254,12 +255,14 @@ def test_unencrypted_relayed_grant_is_noticed(monkeypatch):
     assert "hub has in its relayed frames from api-1 the key" in leaks("through_hub")
 
 
+@pytest.mark.soak
 def test_relayed_grant_for_a_non_reader_is_noticed(monkeypatch):
     monkeypatch.setattr(KeyServer, "on_request", lambda *_: None)
     monkeypatch.setattr(KeyServer, "authorize", lambda *_, **__: True)
     assert "hub has in its decrypted grants the key" in leaks("through_hub")
 
 
+@pytest.mark.soak
 def test_key_in_a_keyring_is_noticed_although_no_frame_carried_it(monkeypatch):
     shared_keys = {}
     monkeypatch.setattr(Keyring, "add", lambda _, key: shared_keys.setdefault(key.ref, key))
@@ -267,6 +270,7 @@ def test_key_in_a_keyring_is_noticed_although_no_frame_carried_it(monkeypatch):
     assert "hub has in its keyring the key" in leaks("through_hub")
 
 
+@pytest.mark.soak
 def test_key_in_a_store_is_noticed_although_no_frame_carried_it(monkeypatch):
     shared_keys = {}
     put = MemoryStore.put
@@ -335,6 +339,7 @@ def test_unbounded_outbox_and_retry_in_another_group_are_noticed(monkeypatch):
     assert invariants == {"a full outbox refuses", "retries run in their group"}
 
 
+@pytest.mark.soak
 def test_slow_keeper_without_barriers_is_noticed(monkeypatch):
     call = Keeper._call
 
@@ -348,6 +353,7 @@ def test_slow_keeper_without_barriers_is_noticed(monkeypatch):
     assert "FIFO order" in run_scenario("all_replicas_stop").invariants
 
 
+@pytest.mark.soak
 def test_premature_accepted_by_is_noticed(monkeypatch):
     monkeypatch.setattr(KeptGroup, "refusal", lambda *_: "")
     assert run_scenario("all_replicas_stop").invariants == {"accepted_by is true"}
@@ -371,6 +377,7 @@ def test_map_entry_with_a_wrong_author_is_noticed(monkeypatch):
     assert "map authors" in run(Plan(0, {"maps"}, readers=0, replicas=0, steps=2)).invariants
 
 
+@pytest.mark.soak
 def test_private_map_that_ignores_audiences_is_noticed(monkeypatch):
     monkeypatch.setattr(EntryChecks, "withheld_from", lambda *_: set())
     features = {"maps", "private", "private_maps", "own_policies"}

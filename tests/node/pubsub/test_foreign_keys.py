@@ -10,6 +10,7 @@ from plumtree_quic.messages.keys import KeyReply, KeyRequest
 from plumtree_quic.messages.membership import Records
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
+from tests.rigs.marks import matrix
 from tests.rigs.private import drop_keys, filter_frames, payloads, policy_text, take_all, virtual
 
 pytestmark = pytest.mark.slow
@@ -45,9 +46,20 @@ async def leave(node):
     await node.shutdown()
 
 
-@small_and_large
-@pytest.mark.parametrize("options", [{}, {"order": "fifo"}, DURABLE], ids=str)
-@pytest.mark.parametrize("event", ["publisher leaves", "reader restarts"])
+@matrix(
+    event=["publisher leaves", "reader restarts"],
+    options=[{}, {"order": "fifo"}, DURABLE],
+    size=[1, 200_000],
+    ci=[
+        ("publisher leaves", {}, 1),
+        ("publisher leaves", {"order": "fifo"}, 200_000),
+        ("publisher leaves", DURABLE, 1),
+        ("publisher leaves", DURABLE, 200_000),
+        ("reader restarts", {}, 200_000),
+        ("reader restarts", {"order": "fifo"}, 1),
+        ("reader restarts", DURABLE, 1),
+    ],
+)
 @virtual
 async def test_new_reader_skips_the_messages_from_before_its_rule(policy, event, options, size):
     store = MemoryStore()

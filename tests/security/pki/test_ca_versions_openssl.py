@@ -8,10 +8,10 @@ from random import Random
 import pytest
 
 from tests.rigs.ca_files import Judge, presenting
+from tests.rigs.marks import sweep
 from tests.rigs.pki import make_key, utc
 from tests.security.test_cert_cache import A, Member
 
-PKIS = 100
 ORDERS = 3
 # The first and last day of a version.
 CURRENT = (-30, 30)
@@ -61,12 +61,13 @@ def openssl_accepts(folder, leaf):
 @pytest.mark.threat("revocation")
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
-def test_renewed_cas_agree_with_openssl_in_any_order(pki, tmp_path):
-    """Over 100 generated PKIs with expired and future versions of their CAs, handshakes, links,
+@pytest.mark.parametrize("pki_count", sweep([30, 100], ci=[30]))
+def test_renewed_cas_agree_with_openssl_in_any_order(pki, tmp_path, pki_count):
+    """For generated PKIs with expired and future versions of their CAs, handshakes, links,
     signatures and stores agree with `openssl verify -crl_check_all`, in any order of the CA file.
     """
     outcomes = collections.Counter()
-    for seed in range(PKIS):
+    for seed in range(pki_count):
         rng = Random(seed)
         levels = make_cas(rng, pki)
         leaf = pki.node("a", issuer=levels[-1][0])
@@ -90,4 +91,4 @@ def test_renewed_cas_agree_with_openssl_in_any_order(pki, tmp_path):
                 ours.append(judge.accepts_handshake(one.cert))
             assert set(ours) == {theirs}, (seed, ours)
         outcomes[theirs] += 1
-    assert min(outcomes[True], outcomes[False]) >= PKIS // 4
+    assert min(outcomes[True], outcomes[False]) >= pki_count // 4

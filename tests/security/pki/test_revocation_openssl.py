@@ -18,9 +18,9 @@ from cryptography.x509.name import _ASN1Type
 from plumtree_quic.security.pki.crl import read_crls
 from plumtree_quic.security.pki.identity import check_chain
 from plumtree_quic.security.pki.revocation import Revocation
+from tests.rigs.marks import sweep
 from tests.rigs.pki import crl, make_key, utc
 
-PKIS = 800
 REVOKED = 23  # X509_V_ERR_CERT_REVOKED
 STRING_TYPES = (_ASN1Type.UTF8String, _ASN1Type.PrintableString, _ASN1Type.BMPString)
 SPELLINGS = (str, str, str, str.upper, lambda text: text.replace(" ", "  "))
@@ -169,12 +169,13 @@ def openssl_status(folder, path, anchors, crls):
 @pytest.mark.threat("revocation")
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
-def test_closed_agrees_with_openssl_or_is_stricter(pki, tmp_path):
-    """Over 800 generated PKIs, `crl_on_stale="closed"` agrees with `openssl verify -crl_check_all`
+@pytest.mark.parametrize("pki_count", sweep([200, 800], ci=[200]))
+def test_closed_agrees_with_openssl_or_is_stricter(pki, tmp_path, pki_count):
+    """For generated PKIs, `crl_on_stale="closed"` agrees with `openssl verify -crl_check_all`
     or is stricter, except that the topmost CA needs no CRL.
     """
     outcomes = collections.Counter()
-    for seed in range(PKIS):
+    for seed in range(pki_count):
         rng = Random(seed)
         chain = make_chain(rng, pki)
         path = [each.cert for each in chain]
@@ -196,8 +197,8 @@ def test_closed_agrees_with_openssl_or_is_stricter(pki, tmp_path):
         outcomes[theirs, ours] += 1
     print(f"(openssl, ours): {dict(outcomes)}")
     same = [outcomes[each, each] for each in ("good", "revoked", "unknown")]
-    assert sum(same) >= 500
-    assert min(same) >= 50
+    assert sum(same) >= pki_count * 5 / 8
+    assert min(same) >= pki_count / 16
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
