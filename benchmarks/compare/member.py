@@ -244,6 +244,9 @@ async def main(system: str, role: str, options: dict[str, Any]) -> None:
             case "ask":
                 times = await send_requests(member.request, payloads, **command)
                 reply(asked=len(times))
+            case "block":
+                time.sleep(command["duration_s"])
+                reply(blocked=True)
             case "times":
                 Path(command["path"]).write_bytes(times.tobytes())
                 reply(written=True)

@@ -166,8 +166,12 @@ class Process:
             async with asyncio.timeout(10):
                 await self._process.wait()
         if self._process.returncode is None:
-            self._process.kill()
-            await self._process.wait()
+            await self.kill()
+
+    async def kill(self) -> None:
+        self._supervisor.expect_exit(self._process)
+        self._process.kill()
+        await self._process.wait()
 
     @property
     def pid(self) -> int:

@@ -27,7 +27,7 @@ async def connect(options):
 class Member:
     def __init__(self, role, options, on_message):
         self._options = options
-        self._on_message = on_message if role != "publisher" else None
+        self._on_message = on_message if role not in ("publisher", "bystander") else None
         self._is_worker = role == "worker"
         self._replica_options = options if role == "replica" else None
         self._tasks = set()
