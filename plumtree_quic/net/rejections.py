@@ -166,7 +166,7 @@ class Rejections:
             case CloseCode.WRONG_CLUSTER:
                 return IdentityError(
                     f"{address} is not in cluster {self._credentials().cluster!r}; "
-                    "give both nodes the same cluster name"
+                    "use a seed in that cluster, or give both nodes the same cluster name"
                 )
             case CloseCode.VERSION if link.close_reason == SIGNING_MISMATCH:
                 return LinkError(

@@ -268,7 +268,7 @@ def test_port_in_use_fails(capsys):
         findings = run_check(capsys, "--listen", f"127.0.0.1:{taken.getsockname()[1]}")
     [(verdict, text)] = findings["port"]
     assert verdict == "failure"
-    assert "in use by another process; stop that process" in text
+    assert "in use by another process or node; stop it" in text
 
 
 def test_missing_optional_packages_fail(capsys, monkeypatch):

@@ -96,7 +96,7 @@ async def test_order_is_preserved_per_destination(bind_socket):
 
 async def test_address_in_use_error_suggests_a_fix(bind_socket):
     bound, _ = bind_socket()
-    with pytest.raises(LinkError, match=r"in use by another process; .*another port"):
+    with pytest.raises(LinkError, match=r"in use by another process or node; .*another port"):
         UdpSocket.bind(*bound.address, Inbox())
 
 

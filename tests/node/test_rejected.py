@@ -32,7 +32,7 @@ def has_failed(node, dials):
     [
         ("untrusted joiner", "rejected this node with TLS alert 48 (unknown_ca)"),
         ("untrusted seed", "rejected {} at step"),
-        ("cluster", "{} is not in cluster 'other'"),
+        ("cluster", "{} is not in cluster 'other'; use a seed in that cluster"),
     ],
 )
 async def test_node_rejected_by_its_seed_is_degraded_with_the_reason(pki, caplog, kind, expected):

@@ -94,7 +94,7 @@ def test_second_process_is_locked_out_until_the_first_exits(tmp_path):
     ) as other:  # fmt: skip
         assert other.stdout.readline() == "open\n"
         text = open_error(sqlite_store(tmp_path))
-        assert "in use by another process" in text
+        assert "in use by another process or node; stop it" in text
         assert str(tmp_path / "store.db") in text
         other.kill()
         other.wait()
