@@ -175,6 +175,14 @@ class Streams:
         known = self._driver.core.broadcasts.streams.by_key.get(stream)
         return Intervals.of(known.available_ranges() if known else ())
 
+    def cache_capacity(self) -> tuple[float, float]:
+        """Return how many messages and bytes of this node's identity the cache can hold now."""
+        return self._driver.core.broadcasts.cache_capacity()
+
+    def has_local_identity(self, origin: NodeId) -> bool:
+        """Whether `origin` is this node, or another instance of its identity."""
+        return origin.identity == self._driver.core.local_id.identity
+
     def read_cache(self, stream: StreamKey, first: int, last: int) -> Sequence[StoredBundle] | None:
         """Return the first retained bundle in a range, if any, or None to read from the store."""
         core = self._driver.core

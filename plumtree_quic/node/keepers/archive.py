@@ -71,8 +71,11 @@ class Archive:
 
     # --- age --------------------------------------------------------------------------------------
 
-    def count(self, bundle: Bundle) -> None:
+    def count(self, bundle: Bundle, origin: NodeId) -> None:
         """Note that a bundle has brought the older ones closer to eviction."""
+        # Without a store, a node keeps only its own messages, in its identity's share of the cache.
+        if self._store is None and not self._streams.has_local_identity(origin):
+            return
         self._message_count += bundle.count
         self._byte_count += len(bundle.raw) + self._overhead_bytes
 
@@ -91,6 +94,9 @@ class Archive:
 
     def used(self, stream: Process, seq: int) -> float:
         """Return the share of its time or space that a message has used, from 0 to 1."""
+        if self._store is None:
+            seconds = self.retention.limits.seconds
+            self.retention.limits = Stamp(seconds, *self._streams.cache_capacity())
         share = self.retention.used(stream, seq, self.now())
         return share if self.outbox is None else min(share, self.outbox.used(stream, seq))
 

@@ -178,7 +178,7 @@ class Holdings:
             archive.index(bundle, self._arrivals)
             if self._timer is None:
                 self._timer = asyncio.get_running_loop().call_later(POLL_INTERVAL_S, self.flush)
-        archive.count(bundle)
+        archive.count(bundle, stored.origin)
 
     def flush(self) -> None:
         """Add the new messages to the ledgers. In batches, many ledgers cost little."""

@@ -1,4 +1,4 @@
-"""Tells how close a retained message is to eviction. Stores and caches evict the oldest first."""
+"""Tells how close a retained message is to eviction. Older messages are evicted first."""
 
 from bisect import bisect_right
 from collections.abc import Callable
@@ -28,11 +28,11 @@ class Stamp(NamedTuple):
 class Retention:
     """Remembers when messages arrived. `limits` says how much may follow before they are gone."""
 
-    _limits: Stamp
+    limits: Stamp
     _checkpoints: dict[Process, list[tuple[int, Stamp]]] = attrs.field(factory=dict)
 
     def _share(self, since: Stamp, now: Stamp) -> float:
-        amounts = zip(since, now, self._limits, strict=True)
+        amounts = zip(since, now, self.limits, strict=True)
         return max((end - start) / max(limit, 1e-9) for start, end, limit in amounts)
 
     def note(self, stream: Process, seq: int, stamp: Stamp) -> None:
