@@ -1,6 +1,7 @@
 """Large requests and replies are sent in pieces, and only when the receiver requests them."""
 
 import asyncio
+from math import inf
 from types import SimpleNamespace
 
 import pytest
@@ -8,6 +9,7 @@ import pytest
 from plumtree_quic import NodeId
 from plumtree_quic.driver.counters import Counters
 from plumtree_quic.driver.direct.piece_sender import HEADROOM_BYTES, OutgoingTransfer, PieceSender
+from plumtree_quic.driver.publish.pacing import SmallTraffic
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.node.rpc.transport import RpcTransport
 from plumtree_quic.node.state import NodeState
@@ -43,13 +45,14 @@ class Link:
 
 
 class Rig:
-    """A `PieceSender` with links to A and B."""
+    """A `PieceSender` with links to A and B, on a node that always has small messages."""
 
     def __init__(self):
         self.links = {A: Link(), B: Link()}
         self.ended, self.now = [], 0.0
         endpoint = SimpleNamespace(link=self.links.get)
         driver = SimpleNamespace(endpoint=endpoint, schedule_turn=lambda: None, counters=Counters())
+        driver.small_traffic = SmallTraffic(seen_at=inf)
         self.sender = PieceSender(driver)
 
     def offer(self, seq, pieces, peer=A):

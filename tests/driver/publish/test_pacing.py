@@ -1,4 +1,4 @@
-"""`Pacer`: chunks are sent in bursts, each followed by an idle time as long as the burst took."""
+"""`Pacer`: bursts alternate with equal idle times, unless the node has no small messages."""
 
 from math import inf
 
@@ -6,9 +6,12 @@ import pytest
 
 from plumtree_quic.driver.publish.pacing import (
     BURST_PIECES,
+    EXTENSION_S,
     IDLE_RATIO,
+    QUIET_S,
     RTT_PER_PIECE_S,
     Pacer,
+    SmallTraffic,
 )
 
 WAIT_S = 0.25
@@ -17,7 +20,8 @@ MIN_BURST, MAX_BURST = BURST_PIECES
 
 class Rig:
     def __init__(self, rtt_s=0.001):
-        self.pacer = Pacer(WAIT_S)
+        self.small_traffic = SmallTraffic(seen_at=inf)
+        self.pacer = Pacer(WAIT_S, self.small_traffic)
         self.now = 100.0
         self.rtt_s = rtt_s
         self.acked = False
@@ -105,3 +109,60 @@ def test_large_messages_use_at_most_half_of_the_time_on_any_path():
     while not rig.may_send():
         rig.now = rig.pacer.next_deadline(rig.now)
     assert sending / (rig.now - started) <= 1 / (1 + IDLE_RATIO) + 0.001
+
+
+class QuietRig(Rig):
+    """A node without small messages. With its RTT of 5 ms, an extended burst should take 20 ms."""
+
+    def __init__(self):
+        super().__init__(rtt_s=0.005)
+        self.small_traffic.seen_at = -inf
+
+    def round_trip(self, took_s, available=100):
+        """Send what the pacer allows now, acknowledge it after `took_s`, and return the count."""
+        count = 0
+        while count < available and self.may_send():
+            self.pacer.on_sent()
+            count += 1
+        self.now += took_s
+        self.pacer.poll_in_flight(self.now, lambda: True)
+        return count
+
+
+def test_extended_bursts_follow_the_speed_of_the_path():
+    rig = QuietRig()
+    assert [rig.round_trip(took_s) for took_s in (0.006, 0.009, 0.1, 0.01)] == [1, 4, 9, 2]
+
+
+def test_end_of_a_message_does_not_shrink_the_next_burst():
+    rig = QuietRig()
+    assert [rig.round_trip(0.006, available) for available in (100, 100, 1, 100)] == [1, 4, 1, 14]
+
+
+def test_slow_path_stays_paced():
+    rig = QuietRig()
+    assert [rig.round_trip(took_s) for took_s in (0.05, 0.051, 0.05, 0.051)] == [1, 0, 1, 0]
+
+
+def test_timeout_restores_pacing():
+    rig = QuietRig()
+    assert [rig.round_trip(took_s) for took_s in (0.006, 0.006, WAIT_S, 0.0)] == [1, 4, 14, 0]
+
+
+def test_burst_is_extended_only_at_its_start():
+    rig = QuietRig()
+    rig.round_trip(0.006)
+    rig.burst()
+    assert rig.may_send()
+    rig.now += EXTENSION_S
+    assert not rig.may_send()
+
+
+def test_small_message_ends_an_extended_burst_and_restores_pacing_for_a_while():
+    rig = QuietRig()
+    rig.round_trip(0.006)
+    rig.burst()
+    rig.small_traffic.seen_at = rig.now
+    assert [rig.round_trip(took_s) for took_s in (0.006, 0.007, 0.006)] == [0, 0, 1]
+    rig.now += QUIET_S
+    assert rig.round_trip(0.006) == 4
