@@ -2,6 +2,7 @@
 
     python -m benchmarks.large                  5 processes, 10,000 small messages at 1,000/s
     python -m benchmarks.large --same           one node sends both large and small messages
+    python -m benchmarks.large --idle --nodes 2 MiB/s in messages of 64 KiB and 1 MiB, each alone
     python -m benchmarks.large --json           print a JSON object on the last line
 
 Each node is a process on loopback with its own certificate, and signs its messages. One node sends
@@ -14,6 +15,7 @@ import argparse
 import asyncio
 import json
 import os
+import statistics
 import sys
 import time
 
@@ -28,6 +30,10 @@ from plumtree_quic.security.certs import DevCa
 
 SMALL_BYTES = 256
 STAMP_BYTES = 8
+MIB = 1 << 20
+IDLE_SIZES = {"64_kib": 65_536, "1_mib": MIB}
+# Enough requests of either size to keep a link busy.
+CONCURRENT_REQUESTS = 4
 
 
 @attrs.frozen
@@ -47,6 +53,8 @@ def main():
     parser.add_argument("--rate", type=float, default=1_000.0, help="small messages per second")
     parser.add_argument("--mib", type=float, default=16.0)
     parser.add_argument("--same", action="store_true", help="send both sizes from one node")
+    parser.add_argument("--idle", action="store_true", help="measure throughput on idle links")
+    parser.add_argument("--engine", choices=("auto", "aioquic", "qh3"), default="auto")
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
@@ -54,10 +62,11 @@ def main():
         results = measure(options, directory)
     for name, result in results.items():
         print(f"{name:9} " + "  ".join(f"{key} {value}" for key, value in result.items()))
-    ratio = results["together"]["p99_ms"] / results["alone"]["p99_ms"]
-    print(f"p99 together / alone: {ratio:.2f}")
+    if not options.idle:
+        results["ratio"] = round(results["together"]["p99_ms"] / results["alone"]["p99_ms"], 2)
+        print(f"p99 together / alone: {results['ratio']:.2f}")
     if options.json:
-        print(json.dumps({**results, "ratio": round(ratio, 2)}))
+        print(json.dumps(results))
     return 0
 
 
@@ -68,11 +77,14 @@ def measure(options, directory):
     for number in range(options.nodes):
         issued = ca.issue(f"n{number}")
         paths = (issued.cert_path, issued.key_path, ca.directory / "ca.crt")
-        arguments[f"node n{number}"] = (paths, int(options.mib * (1 << 20)))
+        arguments[f"node n{number}"] = (paths, int(options.mib * MIB), options.engine)
     with spawn(work, arguments) as pipes:
         addresses = [pipe.recv() for pipe in pipes]
         call_all(pipes, [("join", addresses[0], options.nodes - 1)] * options.nodes)
         phase(options, pipes, large=False, count=500)
+        if options.idle:
+            kinds = ("broadcast", "request", "reply")
+            return {kind: throughput(options, pipes, kind) for kind in kinds}
         phases = {"alone": [], "together": []}
         for name in ("alone", "together", "alone") * options.rounds:
             phases[name].append(phase(options, pipes, large=name == "together"))
@@ -91,6 +103,19 @@ def call_all(pipes, requests):
     for pipe, request in zip(pipes, requests, strict=True):
         pipe.send(request)
     return [pipe.recv() for pipe in pipes]
+
+
+def throughput(options, pipes, kind):
+    """Return the median MiB/s for each of IDLE_SIZES, and their ratio."""
+    rates = {name: [] for name in IDLE_SIZES}
+    for name, size in list(IDLE_SIZES.items()) * options.rounds:
+        time.sleep(0.5)  # let the links become idle
+        count = max(1, int(options.mib * MIB / size))
+        started_at = time.monotonic()
+        call_all(pipes, [("transfer", kind, size, count, pipe is pipes[0]) for pipe in pipes])
+        rates[name].append(count * size / MIB / (time.monotonic() - started_at))
+    medians = {name: round(statistics.median(each), 1) for name, each in rates.items()}
+    return {**medians, "ratio": round(medians["1_mib"] / medians["64_kib"], 2)}
 
 
 def phase(options, pipes, *, large, count=None):
@@ -130,16 +155,22 @@ def summary(phases):
 # --- worker process -------------------------------------------------------------------------------
 
 
-def work(pipe, paths, large_bytes):
+def work(pipe, paths, large_bytes, engine):
     cert, key, ca = paths
     quic = QuicConfig(cert_path=cert, key_path=key, ca_path=ca)
-    config = PlumtreeConfig.lan(max_message_size=max(65_536, large_bytes))
+    config = PlumtreeConfig.lan(max_message_size=max(MIB, large_bytes), engine=engine)
     # Generate the payload up front, so that the measurement excludes it.
     large = os.urandom(large_bytes)
     asyncio.run(serve(pipe, Node(quic, config, listen="127.0.0.1:0"), large))
 
 
 async def serve(pipe, node, large):
+    block = os.urandom(MIB)
+
+    @node.handler("transfer", concurrency=CONCURRENT_REQUESTS)
+    async def reply(request):
+        return block[: int(request.headers["reply-bytes"])]
+
     async with node, node.subscribe(own=True) as messages:
         pipe.send(node.address)
         while True:
@@ -155,6 +186,31 @@ async def serve(pipe, node, large):
                 pipe.send(node.stats())
             if op == "phase":
                 pipe.send(await run_phase(node, messages, large, *fields))
+            if op == "transfer":
+                await transfer(node, messages, block, *fields)
+                pipe.send(True)
+
+
+async def transfer(node, messages, block, kind, size, count, sends):
+    """Take part in moving `count` payloads of `size` bytes as broadcasts, requests or replies."""
+    payloads = iter([b"" if kind == "reply" else block[:size]] * count)
+    headers = {"reply-bytes": str(size if kind == "reply" else 0)}
+
+    async def send():
+        peer = node.peers()[0].node_id
+        for payload in payloads:
+            if kind == "broadcast":
+                await node.broadcast(payload)
+            else:
+                await node.request(peer, payload, handler="transfer", headers=headers)
+
+    async with asyncio.TaskGroup() as tasks:
+        if sends:
+            for _ in range(1 if kind == "broadcast" else CONCURRENT_REQUESTS):
+                tasks.create_task(send())
+        if kind == "broadcast":
+            for _ in range(count):
+                await anext(messages)
 
 
 async def run_phase(node, messages, payload, count, rate, sends, large, sends_large):
