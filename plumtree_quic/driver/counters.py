@@ -48,7 +48,7 @@ class Counters:
     peers_demoted: int = 0  # peers dropped as tree parents for exceeding a quota
     peers_cut: int = 0  # disconnected for exceeding a quota
     blocked: int = 0  # times that a lane filled up
-    congested: int = 0  # times that a lane stayed full for too long
+    congested: int = 0  # times that a full lane was switched to IHAVEs
     links_up: int = 0
     dials_refused: int = 0  # failed because a certificate was rejected
     dials_failed: int = 0  # failed for any other reason

@@ -214,6 +214,10 @@ class Sealer:
             own.topic for own in self._unfetched.values() if own.first <= last and first <= own.last
         ]
 
+    def unfetched_positions(self) -> list[Position]:
+        """Return the position of the last message of each key that no reader has."""
+        return [own.last for own in self._unfetched.values() if not own.is_fetched]
+
     def _prune(self, now: float) -> None:
         self._unfetched = {
             ref: own

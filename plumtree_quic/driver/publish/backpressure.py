@@ -6,6 +6,9 @@ propagates back to the publisher. After BLOCKED_S the link is marked congested: 
 from eager push to IHAVE announcements, and it stops blocking other links. All of this is tracked
 per lane, that is, per QUIC stream of a link.
 
+Waiting suits a burst, because pushes cost less than repairs. But if a link fills up under steady
+traffic, which it has been carrying, its peer is in trouble. It is then marked congested at once.
+
 Credit is also withheld temporarily from a peer that exceeds its request quota (auth/quota.py).
 """
 
@@ -24,6 +27,10 @@ MAX_BLOCKED_S = 1.0
 # A bulk lane that stays congested for this long is stalled, and the peer is offered its queued
 # chunks through anti-entropy. Any sooner, a link that is merely slow would carry them twice.
 STALLED_S = 2.0
+# Traffic is steady if it has waited for no link in this period or the previous one, and has grown
+# by less than a factor of STEADY_GROWTH from one to the other.
+STEADY_PERIOD_S = 1.0
+STEADY_GROWTH = 2
 
 _PeerLane = tuple[NodeId, Lane]
 _PUSH_LANES = (Lane.GOSSIP, Lane.BULK)
@@ -36,6 +43,20 @@ class _BlockedLane:
     since: float
     checked_at: float
     progress: int
+
+
+@structs.define
+class _Traffic:
+    """A node's bytes on one lane, in the current period and in the previous one."""
+
+    period_index: float = 0.0
+    size: int = 0
+    previous_size: int = 0
+    waited_at: float = float("-inf")
+
+    def is_steady(self, now: float) -> bool:
+        has_waited = self.waited_at >= (now // STEADY_PERIOD_S - 1) * STEADY_PERIOD_S
+        return not has_waited and self.size < STEADY_GROWTH * self.previous_size
 
 
 @attrs.define(eq=False, repr=False, slots=False)
@@ -62,29 +83,54 @@ class Backpressure:
     _stalls_at: dict[NodeId, float] = attrs.field(factory=dict)
     # The lanes that exceeded their quota, and when each pause ends.
     _paused_until: dict[_PeerLane, float] = attrs.field(factory=dict)
+    _traffic: dict[Lane, _Traffic] = attrs.field(
+        factory=lambda: {lane: _Traffic() for lane in _PUSH_LANES}
+    )
 
     def is_writable(self, lane: Lane) -> bool:
         """Return whether no link is full on `lane`, and at most half of the links are congested."""
         if not (self._blocked or self._congested):
             # Fast path: the publisher calls this for every message.
             return True
-        if self.is_blocked(lane):
-            return False
+        return not self.is_blocked(lane) and self._spare_links(lane) >= 0
+
+    def _spare_links(self, lane: Lane) -> int:
+        """Return how many more links can be congested on `lane` without being the majority."""
         congested_count = sum(congested_lane is lane for _, congested_lane in self._congested)
-        return congested_count * 2 <= len(self._endpoint.links())
+        return len(self._endpoint.links()) // 2 - congested_count
 
     def is_blocked(self, lane: Lane) -> bool:
         """Return whether any link is full on `lane`. A link blocks for at most MAX_BLOCKED_S."""
         return any(blocked_lane is lane for _, blocked_lane in self._blocked)
 
     def is_congested(self, peer: NodeId, lane: Lane) -> bool:
-        """Return whether the link to `peer` has been full on `lane` for too long."""
+        """Return whether the link to `peer` is marked congested on `lane`."""
         return (peer, lane) in self._congested
 
-    def on_full(self, link: LinkProtocol, lane: Lane, source: NodeId | None, now: float) -> None:
-        """Record that a bundle filled `link`. `source` is the upstream peer, or None if local."""
+    def on_bundle(self, lane: Lane, size: int, now: float) -> None:
+        """Count a bundle of `size` bytes that this node published or received by eager push."""
+        traffic = self._traffic[lane]
+        period = now // STEADY_PERIOD_S
+        if period != traffic.period_index:
+            traffic.previous_size = traffic.size if period == traffic.period_index + 1 else 0
+            traffic.period_index = period
+            traffic.size = 0
+        traffic.size += size
+
+    def on_full(self, link: LinkProtocol, lane: Lane, source: NodeId | None, now: float) -> bool:
+        """Record that a bundle filled `link`, and return whether the link is now congested.
+
+        `source` is the upstream peer, or None if the bundle is local.
+        """
         peer_lane = (link.peer, lane)
+        if peer_lane in self._congested:
+            return True
         if peer_lane not in self._blocked:
+            traffic = self._traffic[lane]
+            if traffic.is_steady(now) and self._spare_links(lane) > 0:
+                self._mark_congested(link.peer, lane, now)
+                return True
+            traffic.waited_at = now
             self._blocked[peer_lane] = _BlockedLane(now, now, link.progress(lane))
             self.next_check_at = min(self.next_check_at, now + BLOCKED_S)
             self._counters.blocked += 1
@@ -93,6 +139,14 @@ class Backpressure:
             if (source, lane) not in self._withheld:
                 self._withheld.add((source, lane))
                 self._apply_to(source)
+        return False
+
+    def _mark_congested(self, peer: NodeId, lane: Lane, now: float) -> None:
+        self._congested.add((peer, lane))
+        self._counters.congested += 1
+        if lane is Lane.BULK:
+            self._stalls_at[peer] = now + STALLED_S
+            self.next_check_at = min(self.next_check_at, now + STALLED_S)
 
     def on_writable(self, peer: NodeId, lane: Lane) -> bool:
         """Record that a lane is writable again, and return whether it was congested."""
@@ -145,10 +199,7 @@ class Backpressure:
                 self._blocked[peer_lane] = _BlockedLane(state.since, now, progress)
                 continue
             self._unblock(peer_lane)
-            self._congested.add(peer_lane)
-            if lane is Lane.BULK:
-                self._stalls_at[peer] = now + STALLED_S
-            self._counters.congested += 1
+            self._mark_congested(peer, lane, now)
             newly_congested.append(peer_lane)
         oldest = next(iter(self._blocked.values()), None)
         next_check_at = oldest.checked_at + BLOCKED_S if oldest is not None else float("inf")

@@ -37,6 +37,8 @@ RETRY_INTERVAL_S = 0.5
 WIDE_DURATION_S = 10.0
 # If throughput stays below this for `Receivers.max_lag_s`, the slowest member is marked as lagging.
 MIN_BYTES_PER_S = 16_000
+# How often a publisher recomputes its share of the caches, which scans all origins.
+RECOUNT_INTERVAL_S = 1.0
 # Chunks have their own sequence ranges, lane and window.
 _LANES = (Lane.GOSSIP, Lane.BULK)
 
@@ -98,8 +100,9 @@ class FlowController:
     Args:
         members: returns the other live members.
         count_publishers: returns the number of active publishers at a given time.
-        cache_ttl_s: the `message_cache_ttl` setting.
+        cache_ttl_s, probe_interval_s: the `message_cache_ttl` and `probe_interval` settings.
         max_rtt_s: returns the highest RTT to a neighbor, or 0 if unknown.
+        count_cache_shares: returns n if this node can count on 1/n of a cache at a given time.
 
     Attributes:
         peers_speak_v1_2: whether all neighbors speak wire version 1.2, with its higher query rate.
@@ -113,12 +116,18 @@ class FlowController:
         members: Callable[[], Iterable[LiveMember]],
         count_publishers: Callable[[float], int],
         cache_ttl_s: float,
+        probe_interval_s: float,
         max_rtt_s: Callable[[], float],
+        count_cache_shares: Callable[[float], int],
     ) -> None:
+        self._count_cache_shares = count_cache_shares
+        self._recount_at = dict.fromkeys(_LANES, -inf)
         self._max_rtt_s = max_rtt_s
         self.receivers = Receivers(members, cache_ttl_s)
         self._count_publishers = count_publishers
-        self._lanes = {lane: _LaneState(SendWindow(cache_ttl_s)) for lane in _LANES}
+        self._lanes = {
+            lane: _LaneState(SendWindow(cache_ttl_s, probe_interval_s)) for lane in _LANES
+        }
         # Until the first bundle is sent, there is no deadline.
         self.has_sent = False
         self._next_query_at = -inf
@@ -138,6 +147,9 @@ class FlowController:
         window = self._lanes[lane].window
         if window.needs_start:
             window.start(self._max_rtt_s())
+        if now >= self._recount_at[lane]:
+            self._recount_at[lane] = now + RECOUNT_INTERVAL_S
+            window.set_cache_shares(self._count_cache_shares(now))
         window.on_sent(first, last, size, now)
 
     def is_writable(self, lane: Lane = Lane.GOSSIP) -> bool:
@@ -196,7 +208,6 @@ class FlowController:
         window = state.window
         publishers = max(1, self._count_publishers(now))
         self._next_query_at = now + publishers / QUERIES_PER_S[self.peers_speak_v1_2]
-        window.set_publisher_count(publishers)
         return FlowQuery(
             self,
             lane,
@@ -240,7 +251,7 @@ class FlowController:
             window.shrink()
             return effects
         state.max_messages = min(MAX_FLOW_QUERY_MESSAGES, 2 * state.max_messages)
-        window.confirm(query.span.last, query.sent_at, now)
+        window.confirm(query.span.last, query.sent_at, now, self._max_rtt_s())
         self._last_confirmed_range = query.span
         if window.rate >= MIN_BYTES_PER_S or not was_blocked:
             state.stalled_since = inf

@@ -116,3 +116,25 @@ def test_all_peers_are_paused_while_the_disk_is_full(endpoint, backpressure):
     assert [each.held for each in endpoint.links()] == [held] * 3
     backpressure.set_store_backlogged(False)
     assert [any(each.held.values()) for each in endpoint.links()] == [True, False, False]
+
+
+@pytest.mark.parametrize(
+    ("size", "now", "is_steady"), [(1_999, 1.5, True), (2_000, 1.5, False), (1_000, 2.5, False)]
+)
+def test_full_link_is_congested_at_once_only_under_steady_traffic(endpoint, size, now, is_steady):
+    backpressure = Backpressure(endpoint, Counters())
+    backpressure.on_bundle(Lane.GOSSIP, 1_000, 0.5)
+    backpressure.on_bundle(Lane.GOSSIP, size, now)
+    assert backpressure.on_full(endpoint.link(CHILD), Lane.GOSSIP, PARENT, now) == is_steady
+    assert backpressure.is_writable(Lane.GOSSIP) == is_steady
+    assert is_parent_paused(endpoint) != is_steady
+    # A second link would make the congested ones the majority.
+    assert not backpressure.on_full(endpoint.link(OTHER), Lane.GOSSIP, PARENT, now)
+
+
+def test_traffic_that_has_just_waited_for_a_link_is_not_steady(endpoint):
+    backpressure = Backpressure(endpoint, Counters())
+    for now in (0.1, 1.9):
+        backpressure.on_bundle(Lane.GOSSIP, 1_000, now)
+        assert not backpressure.on_full(endpoint.link(CHILD), Lane.GOSSIP, None, now)
+        backpressure.on_writable(CHILD, Lane.GOSSIP)

@@ -5,6 +5,8 @@ import asyncio
 import pytest
 
 from plumtree_quic import PlumtreeConfig
+from plumtree_quic.intervals import BundleIndex
+from plumtree_quic.proto.broadcast.cache import MAX_CACHE_BYTES, CachedBundle
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.durable import Shop, kept, problems
@@ -83,3 +85,17 @@ async def test_keeper_without_a_store_warns_only_when_its_own_share_fills():
         await asyncio.sleep(6)
         assert "a third" in problems(web)
         assert kept(web).used == pytest.approx(0.5, abs=0.03)
+
+
+@virtual
+async def test_send_window_fits_in_the_share_that_idle_identities_leave():
+    async with cluster(2, config=PlumtreeConfig()) as net:
+        publisher = net[0]
+        loop = asyncio.get_running_loop()
+        cache = inside.core(publisher).broadcasts._cache
+        raw = bytes(MAX_CACHE_BYTES // 1_500)
+        for number in range(1_500):
+            entry = CachedBundle(BundleIndex(), raw, 1, 1, 1, loop.time(), None)
+            cache.put(b"%d" % (number % 150), entry)
+        await (await publisher.broadcast(b"x")).covered()
+        assert inside.core(publisher).tracker.flow.window().limit <= MAX_CACHE_BYTES / 150 / 2

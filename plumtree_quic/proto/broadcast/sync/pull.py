@@ -4,7 +4,7 @@ A digest has one entry per stream, listing the ranges of sequence numbers (IDs) 
 These are requested in pages. A page is about PAGE_BYTES of messages, or a few chunks of a large
 message. Enough pages are kept in flight per link to hide the round trip, and at least two. Links
 and streams take turns. Pages are paced by their measured processing cost, and by the time that is
-left before peers evict the messages.
+left before peers evict the messages. There are no pauses while a publisher waits for the messages.
 
 Requests reach at most MAX_AHEAD_IDS beyond the highest sequence number seen; the next sync finds
 the rest. The highest seen number is a safe reference point because only a message signed by the
@@ -44,6 +44,11 @@ MAX_BACKLOG_RANGES = 16_384
 MAX_ENTRY_STATES = 4_096
 # Target page size.
 PAGE_BYTES = 28_672
+# Page size while a publisher waits, since larger pages cost less CPU per message. Two must fit in
+# REPAIR_BACKLOG_BYTES (driver/driver.py).
+AWAITED_PAGE_BYTES = 96 << 10
+# How long that lasts. A publisher that still waits sends another coverage query by then.
+AWAITED_S = 2.0
 # Limits on messages per page. The minimum matters for chunks (32 KiB each): requesting them one at
 # a time costs 25% more than four at a time, and eight are no faster than four (measured).
 MIN_PAGE_IDS = 4
@@ -180,6 +185,7 @@ class PullPacer:
         cost_s: average processing time per page, `spent_s / spent_pages` (both decaying sums).
         catch_up_started_at: start of the current series of pages.
         finish_by: when that series should be complete.
+        awaited_until: until when a publisher is assumed to wait for the pages.
         last_page_ids: messages in the last page; each delays the next page by `delay_per_id_s`.
     """
 
@@ -189,6 +195,7 @@ class PullPacer:
     received_pages: float = 0.0
     catch_up_started_at: float = 0.0
     finish_by: float = inf
+    awaited_until: float = -inf
     requested_at: float = -inf
     last_page_ids: int = 0
     delay_per_id_s: float = 0.0
@@ -197,6 +204,11 @@ class PullPacer:
     def resume_at(self) -> float:
         """When the next page may be requested."""
         return self.requested_at + self.last_page_ids * self.delay_per_id_s
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a publisher waits for the pages, so that there must be no pauses."""
+        return self.requested_at < self.awaited_until
 
     def record_work(self, spent_s: float) -> None:
         """Record the time spent processing the retransmissions received since the last call."""
@@ -224,7 +236,7 @@ class PullPacer:
         cost_s = self.cost_s * min(1.0, id_count / link.full_page_ids)
         available_s = (self.finish_by - now) * id_count / (id_count + link.backlog_ids)
         interval_s = max(cost_s, min(cost_s + min(pause_factor * cost_s, MAX_PAUSE_S), available_s))
-        self.delay_per_id_s = interval_s / id_count
+        self.delay_per_id_s = 0.0 if self.is_awaited else interval_s / id_count
 
 
 @attrs.define(eq=False, repr=False)
@@ -333,7 +345,7 @@ class Puller:
         id_budget = max(2 * link.page_ids, link.window_ids) - self._missing.digest_id_count(peer)
         if range_budget * 2 < max_ranges or id_budget < link.page_ids:
             return []
-        if pacer.cost_s:
+        if pacer.cost_s and not pacer.is_awaited:
             id_budget = link.page_ids
         requests = self._pop_backlog(link, range_budget, id_budget)
         if requests and pacer.cost_s:
@@ -433,7 +445,8 @@ class Puller:
         link.bytes_per_id += (bytes_per_message - link.bytes_per_id) / (
             8 if link.bytes_per_id else 1
         )
-        page_ids = min(MAX_PAGE_IDS, int(PAGE_BYTES / link.bytes_per_id))
+        page_bytes = AWAITED_PAGE_BYTES if self.pacer.is_awaited else PAGE_BYTES
+        page_ids = min(MAX_PAGE_IDS, int(page_bytes / link.bytes_per_id))
         link.page_ids = link.full_page_ids = max(MIN_PAGE_IDS, page_ids, count)
         link.update_window(count, now)
         link.bundles.spend(1, now)
@@ -445,6 +458,13 @@ class Puller:
         state = link.entries.get(key)
         if state is not None:
             state.backoff.reset()
+
+    def on_awaited(self, key: StreamKey, first: int) -> None:
+        """Stop pausing if the backlog reaches `first`, because the publisher waits for that."""
+        for link in self._links.values():
+            ranges, _ = link.backlog.get(key, ([], None))
+            if ranges and ranges[-1][1] >= first:
+                self.pacer.awaited_until = self.pacer.requested_at + AWAITED_S
 
     def on_none_in_flight(self, now: float) -> None:
         """Resume every backlog. A peer whose pages came from elsewhere sends no reply to do so."""
