@@ -17,7 +17,7 @@ from plumtree_quic.net.link import CloseCode, LinkState
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.net.udp import DatagramBatch
 from tests.rigs import engines, inside
-from tests.rigs.handshakes import good_pair
+from tests.rigs.handshakes import Pair, good_pair, our_acceptor, our_dialer
 from tests.rigs.virtual_net import Net, direct
 
 # These tests select the engine themselves.
@@ -353,3 +353,19 @@ def test_first_packet_of_a_dial_probes_the_path_mtu(path, ours, theirs):
     b.pump()
     net.run(1.0)
     assert [each.seq for each in a.messages()] == list(range(20))
+
+
+def test_retransmitted_handshake_is_ignored_after_falling_back_to_aioquic(monkeypatch):
+    settings = PathSettings("aioquic", 1_200, 1_452)
+    monkeypatch.setattr(engines, "chooser", lambda: lambda *_: settings)
+    is_lossy = True
+
+    def drop_final_flight(from_dialer, datagram):
+        return [] if is_lossy and from_dialer and pair.events["dialer"] else [datagram]
+
+    pair = Pair(our_dialer(), our_acceptor(), on_wire=drop_final_flight)
+    pair.run(2.0)
+    is_lossy = False
+    pair.run(4.0)
+    assert pair.acceptor.peer_id is not None
+    assert not pair.dialer.ended

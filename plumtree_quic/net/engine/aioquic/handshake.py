@@ -97,7 +97,8 @@ class Handshake(AioquicEngine):
         """Do nothing: only the successor engine has the 1-RTT keys."""
 
     def _handle_crypto_frame(self, context: Any, frame_type: int, buf: Buffer) -> None:
-        super()._handle_crypto_frame(context, frame_type, buf)
+        # aioquic keeps this bound method after `become_engine`, when `super()` would fail.
+        AioquicEngine._handle_crypto_frame(self, context, frame_type, buf)
         if self._handshake_complete and self._secrets:
             self._hand_over(context.time)
 
