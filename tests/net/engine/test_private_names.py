@@ -39,7 +39,7 @@ CONNECTION = "aioquic.quic.connection:QuicConnection"
 # The class of each object whose attributes we access, by the last name in its expression. None
 # marks one of our own. `test_aioquic_list_matches_the_source` fails if an entry is missing.
 RECEIVERS = {
-    "AioquicEngine": "aioquic.quic.connection:QuicConnection",
+    "AioquicEngine": CONNECTION,
     "connection": CONNECTION,
     "engine": CONNECTION,
     "connection_limit": "aioquic.quic.connection:Limit",
