@@ -9,7 +9,7 @@ import pytest
 from plumtree_quic import NodeId
 from plumtree_quic.driver.counters import Counters
 from plumtree_quic.driver.direct.piece_sender import HEADROOM_BYTES, OutgoingTransfer, PieceSender
-from plumtree_quic.driver.publish.pacing import SmallTraffic
+from plumtree_quic.driver.small_traffic import SmallTraffic
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.node.rpc.transport import RpcTransport
 from plumtree_quic.node.state import NodeState

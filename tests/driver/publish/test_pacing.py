@@ -11,8 +11,8 @@ from plumtree_quic.driver.publish.pacing import (
     QUIET_S,
     RTT_PER_PIECE_S,
     Pacer,
-    SmallTraffic,
 )
+from plumtree_quic.driver.small_traffic import SmallTraffic
 
 WAIT_S = 0.25
 MIN_BURST, MAX_BURST = BURST_PIECES
