@@ -29,6 +29,12 @@ async def publish(node, topic, seconds, rate=RATE, size=32_000):
     return behind_s
 
 
+def slow_down(node, monkeypatch):
+    """Limit the three links to `node`, so that together they carry a quarter of the traffic."""
+    bandwidths = {node.id: RATE * 32_000 / 12}
+    monkeypatch.setattr(LinkEnd, "bandwidth", property(lambda end: bandwidths.get(end.peer)))
+
+
 @pytest.mark.parametrize("topic", ["prices", "pay.eu"])
 @pytest.mark.parametrize("outage_s", [3, 10])
 @virtual
@@ -59,14 +65,33 @@ async def test_slow_reader_gets_a_key_that_is_behind_its_backlog(tmp_path, monke
         publisher, *_, troubled = net
         messages = troubled.subscribe("pay.*")
         await publish(publisher, "warm-up", 4)
-        # Its three links together carry a quarter of the traffic.
-        bandwidths = {troubled.id: RATE * 32_000 / 12}
-        monkeypatch.setattr(LinkEnd, "bandwidth", property(lambda end: bandwidths.get(end.peer)))
+        slow_down(troubled, monkeypatch)
+        started_at = time.monotonic()
         await publish(publisher, "pay.eu", 3)
         await publisher.broadcast(b"last", "pay.us")
         await publisher.leave()
         await publisher.shutdown()
+        # 3 s to publish, and at most 5 s to flush and 2.5 s to announce the leave.
+        assert time.monotonic() - started_at < 11
         assert len(await take_all(messages, 40)) == 3 * RATE + 1
+
+
+@pytest.mark.parametrize(("shutdown_timeout", "min_fraction"), [(10, 0.8), (60, 1)])
+@virtual
+async def test_shutdown_waits_for_a_slow_member_because_the_others_may_leave_next(
+    monkeypatch, shutdown_timeout, min_fraction
+):
+    """The default timeout is too short for the whole backlog, but the wait still saves messages."""
+    async with cluster(4, config=PlumtreeConfig(shutdown_timeout=shutdown_timeout)) as net:
+        publisher, *others, troubled = net
+        messages = troubled.subscribe("prices")
+        await publish(publisher, "warm-up", 4)
+        slow_down(troubled, monkeypatch)
+        await publish(publisher, "prices", 3)
+        for node in (publisher, *others):
+            await node.leave()
+            await node.shutdown()
+        assert len(await take_all(messages)) >= min_fraction * 3 * RATE
 
 
 @virtual
