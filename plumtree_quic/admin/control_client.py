@@ -4,6 +4,7 @@ It is synchronous and does not import the node, so that commands start quickly.
 """
 
 import json
+import os
 import socket
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -15,6 +16,7 @@ from plumtree_quic.client.protocol.frames import check_socket_path, unpack_error
 from plumtree_quic.client.transport.access_errors import explain_permission_error
 from plumtree_quic.concurrency.paths import absolute_path
 from plumtree_quic.errors import UNKNOWN_OP, ConfigError, LinkError
+from plumtree_quic.instance_dirs import instance_directories
 
 SOCKET_NAME = "admin.sock"
 CONDITIONS = ("healthy", "ready", "converged", "peers=N")
@@ -49,6 +51,21 @@ def socket_path(state_dir: str | Path) -> Path:
     directory = absolute_path(state_dir)
     check_socket_path(Path(directory.given, SOCKET_NAME))
     return Path(directory, SOCKET_NAME)
+
+
+def other_nodes(state_dir: Path) -> list[str]:
+    """Return the subdirectories that have a control socket, to suggest them to the user."""
+    directories = instance_directories(state_dir, or_containing=(SOCKET_NAME,))[1:]
+    return [str(each) for each in directories if os.path.exists(each / SOCKET_NAME)]
+
+
+def is_running(path: Path) -> bool:
+    """Return False if no process listens on a socket. An unresponsive node is running."""
+    try:
+        _open_socket(path, PING_TIMEOUT_S).close()
+    except LinkError as error:
+        return not isinstance(error, NodeNotRunning)
+    return True
 
 
 def check_condition(text: str) -> None:
@@ -221,8 +238,7 @@ def _connect_error(error: OSError, path: Path) -> LinkError:
             f"the node at {path} is not responding and its connection backlog is full: its event "
             "loop is blocked or the process is suspended"
         )
-    # Suggest subdirectories that contain a socket, such as those of other worker processes.
-    node_dirs = sorted(str(other.parent) for other in path.parent.glob(f"*/{SOCKET_NAME}"))
+    node_dirs = other_nodes(path.parent)
     hint = f"; there are nodes in {', '.join(node_dirs[:5])}" if node_dirs else ""
     if isinstance(error, ConnectionRefusedError):
         return NodeNotRunning(

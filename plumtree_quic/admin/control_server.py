@@ -231,6 +231,8 @@ class ControlServer:
         match request.get("op"):
             case "ping":
                 return {}
+            case "status" if request.get("jobs"):
+                return reports.status(node) | {"jobs": ApplicationStatus(node).kept_jobs()}
             case "status" | "members" | "peers" | "tree" | "pulse" as report_name:
                 return _REPORTS[report_name](node)
             case "update_order":  # the best order for a rolling restart

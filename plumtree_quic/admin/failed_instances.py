@@ -5,7 +5,6 @@ instances. This module asks each one through its control socket. It is synchrono
 import the node, so both `plumtree-quic failed` and a node that serves a client can use it.
 """
 
-import os
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -15,15 +14,14 @@ from plumtree_quic import structs
 from plumtree_quic.admin.control_client import (
     RESPONSE_TIMEOUT_S,
     SOCKET_NAME,
-    NodeNotRunning,
     send_request,
-    socket_path,
     stream_results,
 )
+from plumtree_quic.admin.instances import ask_each, instance_sockets
 from plumtree_quic.api.failed import FailedMessage
 from plumtree_quic.client.protocol.failed_jobs import pack_ids, unpack_page
 from plumtree_quic.errors import ConfigError, PlumtreeError, quote
-from plumtree_quic.node.siblings import MARKER_FILE
+from plumtree_quic.instance_dirs import MARKER_FILE
 
 # A retry publishes each job again, and waits for backpressure.
 _CHANGE_TIMEOUT_S = 3_600.0
@@ -54,28 +52,22 @@ class InstanceJobs:
             LinkError: no instance is running.
             ConfigError: no instance declares the group.
         """
-        result = cls(group)
-        top = socket_path(state_dir)
-        request = {"op": "failed", "group": group, "limit": limit}
-        skipped: list[PlumtreeError] = []
-        files = (*top.parent.glob(f"*/{SOCKET_NAME}"), *top.parent.glob(f"*/{MARKER_FILE}"))
-        for path in (top, *sorted({each.with_name(SOCKET_NAME) for each in files})):
-            try:
-                pages = stream_results(path, request, timeout_s=RESPONSE_TIMEOUT_S)
-                result.jobs[path.parent] = [
-                    job for page in pages for job in unpack_page(page["jobs"])
-                ]
-            except NodeNotRunning as error:
-                skipped.append(error)
-                if os.path.lexists(path.with_name(MARKER_FILE)):
-                    result.stopped.append(path.parent)
-            except ConfigError as error:
-                skipped.insert(0, error)
-            except PlumtreeError as error:
-                result.errors[path.parent] = error
-        if not result.jobs:
-            raise next(iter([*result.errors.values(), *skipped]))
-        return result
+        request = {"op": "failed", "group": group, "limit": limit, "times": True}
+
+        def list_jobs(path: Path) -> list[FailedMessage]:
+            pages = stream_results(path, request, timeout_s=RESPONSE_TIMEOUT_S)
+            return [job for page in pages for job in unpack_page(page["jobs"])]
+
+        paths = instance_sockets(state_dir, or_containing=(SOCKET_NAME, MARKER_FILE))
+        survey = ask_each(paths, list_jobs)
+        errors = {
+            directory: error
+            for directory, error in survey.errors.items()
+            if not isinstance(error, ConfigError)  # that instance does not declare the group
+        }
+        if not survey.answers:
+            raise next(iter((errors or survey.errors).values()))
+        return cls(group, survey.answers, errors, survey.stopped)
 
     def change(self, op: str, ids: Iterable[str] | None) -> None:
         """Send "retry_failed" or "discard_failed" to the instances that have the jobs.

@@ -25,7 +25,7 @@ _T = TypeVar("_T")
 async def own_pages(node: Node, fields: dict[str, Any]) -> AsyncIterator[Page]:
     """Yield this node's failed jobs."""
     jobs = await node.failed(fields.get("group", ""), limit=fields.get("limit"))
-    for page in _pages(jobs):
+    for page in _pages(jobs, fields):
         yield page
         await asyncio.sleep(0)
 
@@ -43,9 +43,9 @@ def _selected_ids(fields: dict[str, Any], payload: bytes) -> list[str] | None:
     return unpack_ids(payload) if payload else None
 
 
-def _pages(jobs: Sequence[FailedMessage]) -> Iterator[Page]:
+def _pages(jobs: Sequence[FailedMessage], fields: dict[str, Any]) -> Iterator[Page]:
     for start in range(0, len(jobs), PAGE_SIZE):
-        yield pack_page(jobs[start : start + PAGE_SIZE])
+        yield pack_page(jobs[start : start + PAGE_SIZE], has_times=fields.get("times") is True)
 
 
 def _line(page: Page) -> bytes:
@@ -102,7 +102,7 @@ class FailedJobCalls:
     def _list_all(self, fields: dict[str, Any]) -> bytes:
         limit = fields.get("limit")  # the instances validate it
         jobs = [job for each in self._fetch(fields, limit).jobs.values() for job in each]
-        return b"".join(map(_line, _pages(jobs[:limit])))
+        return b"".join(map(_line, _pages(jobs[:limit], fields)))
 
     def _change_all(self, fields: dict[str, Any], payload: bytes) -> int:
         ids = _selected_ids(fields, payload)

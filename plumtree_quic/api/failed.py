@@ -18,7 +18,10 @@ class FailedMessage:
     Attributes:
         id: the ID of the message, as in the replica's log.
         topic: its topic.
+        published_at: when it was published or last retried, as a Unix time. None if a client asks
+            a node that is too old to report it. Comparisons ignore it.
     """
 
     id: MessageId
     topic: str
+    published_at: float | None = attrs.field(default=None, eq=False)

@@ -9,20 +9,23 @@ import json
 import sys
 import time
 from pathlib import Path
+from typing import Any
 
 import click
 
 from plumtree_quic.admin.control_client import (
     CONDITIONS,
     RESPONSE_TIMEOUT_S,
-    SOCKET_NAME,
+    NodeNotRunning,
     NodeUnresponsive,
     check_condition,
+    other_nodes,
     send_request,
     socket_path,
     stream,
 )
 from plumtree_quic.admin.control_client import leave as leave_node
+from plumtree_quic.admin.instances import Survey, ask_each, first_socket, instance_sockets
 from plumtree_quic.cli.flags import NodeSettingOption, file_path, json_option
 from plumtree_quic.config import parse_duration
 from plumtree_quic.config.pattern_lint import lint_subscription
@@ -119,7 +122,7 @@ def publish(
     """
     payload = read_message(message)
     request = {"op": "publish", "topic": topic, "headers": headers, "bytes": len(payload)}
-    response = send_request(socket_path(state_dir), request, payload)
+    response = send_request(first_socket(state_dir), request, payload)
     click.echo(json.dumps(response) if as_json else response["id"])
 
 
@@ -170,7 +173,7 @@ def subscribe(
         click.echo(f"warning: {warning}", err=True)
     # Send a list only for several topics, because older nodes accept just a single topic.
     topic_filter = topics if len(topics) > 1 else next(iter(topics), None)
-    for message in stream(socket_path(state_dir), topic_filter, order, since_time, own):
+    for message in stream(first_socket(state_dir), topic_filter, order, since_time, own):
         gap = message.get("gap")
         received_count += gap is None
         if as_json:
@@ -221,28 +224,40 @@ def reload(state_dir: str, as_json: bool) -> None:
     The output includes abbreviated SHA-256 fingerprints of the certificate and CAs in use. Compare
     them with the output of `plumtree-quic certs inspect`. With a policy file, it also includes the
     policy digest that `plumtree-quic members` shows.
+
+    Reloads all running instances that share the state directory, and exits with 1 if any fails.
     """
-    response = send_request(socket_path(state_dir), {"op": "reload"})
+    paths = instance_sockets(state_dir)
+    survey = ask_each(paths, lambda path: send_request(path, {"op": "reload"}))
+    if not as_json:
+        for directory, response in survey.answers.items():
+            click.echo(escape(survey.label(directory)), nl=False)
+            _print_reload(response)
+    survey.raise_errors()
     if as_json:
-        click.echo(json.dumps(response))
-    else:
-        policy = response.get("policy")  # absent without a policy file, and up to 0.4.0
-        outcome = "unchanged: these files are already loaded"
-        if response["reloaded"]:
-            outcome = "reloaded"
-        elif policy and policy["reloaded"]:
-            outcome = "reloaded the policy"
-        click.echo(f"{outcome}; the certificate in use expires {response['not_after']}")
-        if sha256 := response.get("sha256"):  # not reported by 0.1.0 nodes
-            click.echo(f"certificate in use: SHA-256 {sha256[:FINGERPRINT_DIGITS]}")
-        for ca in response["cas"]:
-            # The CA's subject name is untrusted and may contain terminal escape sequences.
-            subject = escape(ca["subject"], ascii_only=True)
-            click.echo(f"CA in use: {subject}, SHA-256 {ca['sha256'][:FINGERPRINT_DIGITS]}")
-        if policy:
-            click.echo(f"policy in use: {escape(policy['file'])}, digest {policy['policy_digest']}")
-            for warning in policy["warnings"]:
-                click.echo(f"warning: {escape(warning)}", err=True)
+        rows = [{"state_dir": str(each), **answer} for each, answer in survey.answers.items()]
+        first = next(iter(survey.answers.values()))
+        click.echo(json.dumps(first | {"instances": rows} if len(rows) > 1 else first))
+
+
+def _print_reload(response: dict[str, Any]) -> None:
+    policy = response.get("policy")  # absent without a policy file, and up to 0.4.0
+    outcome = "unchanged: these files are already loaded"
+    if response["reloaded"]:
+        outcome = "reloaded"
+    elif policy and policy["reloaded"]:
+        outcome = "reloaded the policy"
+    click.echo(f"{outcome}; the certificate in use expires {response['not_after']}")
+    if sha256 := response.get("sha256"):  # not reported by 0.1.0 nodes
+        click.echo(f"certificate in use: SHA-256 {sha256[:FINGERPRINT_DIGITS]}")
+    for ca in response["cas"]:
+        # The CA's subject name is untrusted and may contain terminal escape sequences.
+        subject = escape(ca["subject"], ascii_only=True)
+        click.echo(f"CA in use: {subject}, SHA-256 {ca['sha256'][:FINGERPRINT_DIGITS]}")
+    if policy:
+        click.echo(f"policy in use: {escape(policy['file'])}, digest {policy['policy_digest']}")
+        for warning in policy["warnings"]:
+            click.echo(f"warning: {escape(warning)}", err=True)
 
 
 @click.command("forget-group")
@@ -270,8 +285,7 @@ def forget_group(state_dir: str, as_json: bool, group: str) -> None:
     if "failed" in response:  # only for a declared group
         summary += f"; failed jobs discarded: {response['failed']:,}"
     click.echo(json.dumps(response) if as_json else summary)
-    for other in sorted(Path(state_dir).glob(f"*/{SOCKET_NAME}")):
-        directory = escape(str(other.parent))
+    for directory in map(escape, other_nodes(Path(state_dir))):
         click.echo(
             f"note: the instance in {directory} was not changed; run this there too", err=True
         )
@@ -325,8 +339,9 @@ def leave(state_dir: str, as_json: bool) -> None:
     metavar="DURATION",
     help="How long to wait, in seconds or with a unit (500ms, 2m).",
 )
+@click.option("--single", is_flag=True, help="Ignore the instances in subdirectories.")
 @json_option
-def wait(state_dir: str, condition: str, timeout: str, as_json: bool) -> None:
+def wait(state_dir: str, condition: str, timeout: str, single: bool, as_json: bool) -> None:
     """Wait until a node is healthy, ready or converged, or sees N other live members (peers=N).
 
     "ready" means that /readyz reports success, so other services can use the node.
@@ -338,31 +353,34 @@ def wait(state_dir: str, condition: str, timeout: str, as_json: bool) -> None:
 
     The node does not have to be running yet. On timeout, the command prints the unmet conditions
     and exits with 1. It fails immediately if the node's process is suspended.
+
+    If instances share the state directory, all that are running must meet the condition.
     """
     check_condition(condition)
-    socket_file = socket_path(state_dir)
     started_at = time.monotonic()
     deadline = started_at + parse_duration(timeout)
     has_warned = False
     # In the request and the JSON output, "wanted" is the condition and "lacks" lists the reasons
     # why it does not hold yet.
     request = {"op": "lacks", "wanted": condition}
+
+    def ask(path: Path) -> list[str]:
+        # Do not let an unresponsive node keep us waiting past the deadline.
+        timeout_s = min(RESPONSE_TIMEOUT_S, max(1.0, deadline - time.monotonic()))
+        return list(send_request(path, request, timeout_s=timeout_s)["lacks"])
+
     while True:
-        is_suspended = False
+        paths = [socket_path(state_dir)] if single else instance_sockets(state_dir)
         try:
-            # Do not let an unresponsive node keep us waiting past the deadline.
-            timeout_s = min(RESPONSE_TIMEOUT_S, max(1.0, deadline - time.monotonic()))
-            unmet_reasons = send_request(socket_file, request, timeout_s=timeout_s)["lacks"]
-        except NodeUnresponsive as error:
-            unmet_reasons = [str(error)]
-            is_suspended = error.is_suspended
-            if not is_suspended and not has_warned:
-                click.echo(f"still waiting: {error}", err=True)
-                has_warned = True
-        except LinkError as error:
-            unmet_reasons = [str(error)]
-        except PlumtreeError as error:
-            raise click.UsageError(str(error))
+            survey = ask_each(paths, ask)
+        except NodeNotRunning as error:
+            survey = Survey(errors={paths[0].parent: error})
+        unmet_reasons = _unmet_reasons(survey)
+        hung = [each for each in survey.errors.values() if isinstance(each, NodeUnresponsive)]
+        is_suspended = any(each.is_suspended for each in hung)
+        if hung and not is_suspended and not has_warned:
+            click.echo(f"still waiting: {hung[0]}", err=True)
+            has_warned = True
         if not unmet_reasons or is_suspended or time.monotonic() >= deadline:
             break
         time.sleep(min(POLL_INTERVAL_S, max(0.0, deadline - time.monotonic())))
@@ -375,6 +393,18 @@ def wait(state_dir: str, condition: str, timeout: str, as_json: bool) -> None:
     if unmet_reasons:
         waited_text = f"{waited_s:.0f}s" if is_suspended else timeout
         raise PlumtreeError(f"not {condition} after {waited_text}: {'; '.join(unmet_reasons)}")
+
+
+def _unmet_reasons(survey: Survey[list[str]]) -> list[str]:
+    reasons = []
+    for directory, error in survey.errors.items():
+        # An instance that is starting or stopping can reject a condition that the others accept.
+        if not isinstance(error, LinkError) and not survey.answers:
+            raise click.UsageError(str(error))
+        reasons.append(f"{survey.label(directory)}{error}")
+    for directory, unmet in survey.answers.items():
+        reasons += (survey.label(directory) + reason for reason in unmet)
+    return reasons
 
 
 def escape_payload(payload: bytes) -> str:

@@ -2,6 +2,7 @@
 
 import json
 import sys
+import time
 
 import click
 
@@ -11,6 +12,7 @@ from plumtree_quic.cli.control import state_dir_option
 from plumtree_quic.cli.lines import read_lines
 from plumtree_quic.client.protocol.failed_jobs import pack_ids
 from plumtree_quic.errors import ConfigError, PlumtreeError, escape
+from plumtree_quic.observe.expiry import format_remaining
 
 
 @click.command()
@@ -41,9 +43,11 @@ def failed(
 ) -> None:
     """List, retry or discard the failed jobs of GROUP, a group declared with keep_for.
 
-    Prints the ID and topic of each job, oldest first. --retry and --discard need --all or IDs, and
-    only the node's own user and root may use them. With '-' as the ID, the command reads the first
-    word of each line of stdin.
+    Prints the ID, topic and age of each job, oldest first. To learn why one has failed, search the
+    logs of the workers and the publisher for its ID.
+
+    --retry and --discard need --all or IDs, and only the node's own user and root may use them.
+    With '-' as the ID, the command reads the first word of each line of stdin.
 
     Publishers keep the jobs, so run this on each publisher's host. It covers all running instances
     that share the state directory.
@@ -91,10 +95,14 @@ def _print_count(result: InstanceJobs, verb: str, *, as_json: bool) -> None:
 
 
 def _print_jobs(result: InstanceJobs, *, as_json: bool) -> None:
+    now = time.time()
     for directory, jobs in result.jobs.items():
         for job in jobs:
+            age_s = None if job.published_at is None else round(max(0.0, now - job.published_at), 3)
+            age = "unknown" if age_s is None else format_remaining(age_s)
             row = {"id": str(job.id), "topic": job.topic, "state_dir": str(directory)}
-            line = json.dumps(row) if as_json else escape(f"{job.id} [{job.topic}]")
+            text = escape(f"{job.id} [{job.topic}] age {age}")
+            line = json.dumps(row | {"age_s": age_s}) if as_json else text
             sys.stdout.write(f"{line}\n")  # click.echo would flush each line
     sys.stdout.flush()
     for directory, jobs in result.jobs.items():

@@ -43,7 +43,10 @@ COMMANDS: dict[str, tuple[str, str]] = {
         "plumtree_quic.cli.control:reload",
         "Reload a node's certificates, CRLs and policy.",
     ),
-    "forget-group": ("plumtree_quic.cli.control:forget_group", "Retire a durable queue group."),
+    "forget-group": (
+        "plumtree_quic.cli.control:forget_group",
+        "Retire a durable group and delete its jobs.",
+    ),
     "drain": ("plumtree_quic.cli.control:drain", "Stop publishing and flush pending messages."),
     "leave": ("plumtree_quic.cli.control:leave", "Shut down a node gracefully."),
     "cluster": ("plumtree_quic.cli.bench.cluster:cluster", "Benchmark a local cluster."),

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 
 import click
 
-from plumtree_quic.admin.control_client import send_request, socket_path
+from plumtree_quic.admin.control_client import send_request
+from plumtree_quic.admin.instances import first_socket
 from plumtree_quic.cli.control import escape_payload, read_message, state_dir_option
 from plumtree_quic.cli.map_import import format_values, read_values
 from plumtree_quic.client.blocking import Client
@@ -18,7 +19,7 @@ from plumtree_quic.errors import PlumtreeError, quote
 @contextlib.contextmanager
 def _open(state_dir: str, name: str) -> Iterator[ClientMap[bytes]]:
     # A client would wait for a node to appear, but a command should fail at once.
-    send_request(socket_path(state_dir), {"op": "peers"})
+    send_request(first_socket(state_dir), {"op": "peers"})
     with Client(state_dir) as client:
         shared = client.shared_map(name)
         shared.ready(timeout=10.0)

@@ -5,7 +5,8 @@ from collections import Counter
 
 import click
 
-from plumtree_quic.admin.control_client import socket_path, stream_results
+from plumtree_quic.admin.control_client import stream_results
+from plumtree_quic.admin.instances import first_socket
 from plumtree_quic.cli.control import parse_since, state_dir_option
 from plumtree_quic.config.pattern_lint import lint_subscription
 from plumtree_quic.errors import PlumtreeError, escape
@@ -52,7 +53,7 @@ def replay(
         "warnings": True,
     }
     counts: Counter[str] = Counter()
-    for result in stream_results(socket_path(state_dir), request):
+    for result in stream_results(first_socket(state_dir), request):
         if "warning" in result:
             click.echo(f"warning: {escape(result['warning'])}", err=True)
             continue

@@ -5,7 +5,8 @@ import sys
 
 import click
 
-from plumtree_quic.admin.control_client import RESPONSE_TIMEOUT_S, send_request, socket_path
+from plumtree_quic.admin.control_client import RESPONSE_TIMEOUT_S, send_request
+from plumtree_quic.admin.instances import first_socket
 from plumtree_quic.cli.control import escape_payload, header_option, read_message, state_dir_option
 from plumtree_quic.cli.flags import duration_between
 from plumtree_quic.cli.names import find_member
@@ -55,7 +56,7 @@ def request(
     if member is not None and is_all:
         raise click.UsageError("--to and --all are mutually exclusive")
     check_handler_name(handler)
-    socket_file = socket_path(state_dir)
+    socket_file = first_socket(state_dir)
     if member is not None:
         member = find_member(socket_file, member)
     payload = read_message(message)

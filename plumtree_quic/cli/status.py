@@ -20,11 +20,13 @@ from rich.table import Table
 from rich.text import Text
 
 from plumtree_quic import structs
-from plumtree_quic.admin.control_client import send_request, socket_path
+from plumtree_quic.admin.control_client import send_request
+from plumtree_quic.admin.instances import ask_each, first_socket, instance_sockets
 from plumtree_quic.cli.control import state_dir_option
 from plumtree_quic.cli.flags import json_option
 from plumtree_quic.cli.names import matches_name
 from plumtree_quic.cli.status_application import application_lines
+from plumtree_quic.cli.status_totals import summarize, summary_lines
 from plumtree_quic.errors import escape
 from plumtree_quic.ids import NodeId
 from plumtree_quic.wire.calls import is_builtin_name
@@ -75,10 +77,26 @@ def status(state_dir: str, as_json: bool) -> None:
     """Show a node's health, subscribers, handlers, members and links.
 
     Counts are totals since the node started. With --json, also include all of its counters.
+
+    If instances share the state directory, list them and total their pending and failed jobs, then
+    show the first one that responds. The output names any instance that the totals leave out.
     """
-    response = _query(state_dir, "status", as_json)
-    if response is not None:
-        show_status(stdout_console(), response)
+    paths = instance_sockets(state_dir)
+    survey = ask_each(paths, lambda path: send_request(path, {"op": "status", "jobs": True}))
+    if not survey.answers:
+        survey.raise_errors()
+    summary = summarize(survey)
+    response = next(iter(survey.answers.values()))
+    response.pop("jobs", None)
+    if as_json:
+        click.echo(json.dumps(response | summary))
+    else:
+        console = stdout_console()
+        if list(survey.answers) != [paths[0].parent] or not summary["totals_exact"]:
+            console.print(*summary_lines(summary), "", sep="\n")
+        show_status(console, response)
+    if error := survey.errors.get(paths[0].parent):
+        raise error
 
 
 @click.command()
@@ -105,7 +123,7 @@ def members(state_dir: str, identity: str | None, update_order: bool, as_json: b
     if identity is not None and "://" in identity:
         wanted_id = NodeId.parse(identity).identity
     op = "update_order" if update_order else "members"
-    response = send_request(socket_path(state_dir), {"op": op})
+    response = send_request(first_socket(state_dir), {"op": op})
     if wanted_id is not None:
         response[op] = [
             member for member in response[op] if matches_name(_id_of(member).identity, wanted_id)
@@ -305,7 +323,7 @@ def _add_row(table: Table, *cells: str) -> None:
 
 def _query(state_dir: str, op: str, as_json: bool) -> dict[str, Any] | None:
     """Query the node and return the response. With `as_json`, print it and return None."""
-    response = send_request(socket_path(state_dir), {"op": op})
+    response = send_request(first_socket(state_dir), {"op": op})
     if not as_json:
         return response
     click.echo(json.dumps(response))

@@ -19,7 +19,8 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from plumtree_quic.admin.control_client import send_request, socket_path
+from plumtree_quic.admin.control_client import send_request
+from plumtree_quic.admin.instances import first_socket
 from plumtree_quic.cli.control import state_dir_option
 from plumtree_quic.cli.flags import json_option
 from plumtree_quic.cli.status import link_table, name_shortener, status_header, stdout_console
@@ -52,7 +53,7 @@ def top(state_dir: str, as_json: bool) -> None:
     Rates cover the last 10 s. Counts of lost and late messages are bold while they increase. With
     --json, or if stdout is not a terminal, print a single one-second sample and exit.
     """
-    path = socket_path(state_dir)
+    path = first_socket(state_dir)
     if as_json or not sys.stdout.isatty():
         previous = _fetch_sample(path)
         time.sleep(REFRESH_INTERVAL_S)

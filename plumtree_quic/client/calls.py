@@ -225,7 +225,7 @@ def failed(group: str, limit: int | None) -> "Operation[list[FailedMessage]]":
     from plumtree_quic.api.work import check_group_name
     from plumtree_quic.client.protocol.failed_jobs import unpack_page
 
-    fields = {"op": "failed", "group": check_group_name(group), "limit": limit}
+    fields = {"op": "failed", "group": check_group_name(group), "limit": limit, "times": True}
 
     async def operation(connection: Connection, timeout_s: float) -> "list[FailedMessage]":
         call = await connection.call(fields | {"shared": connection.is_shared()}, b"", timeout_s)

@@ -44,6 +44,12 @@ class ApplicationStatus:
         keeper = self._lifecycle.running().discovery.keeper
         return [] if keeper is None else keeper.health.group_stats()
 
+    def kept_jobs(self) -> dict[str, dict[str, object]]:
+        """Return the IDs of the jobs that `kept_groups` counts, by group."""
+        if (keeper := self._lifecycle.running().discovery.keeper) is None:
+            return {}
+        return {each.name: keeper.failed_jobs.job_ids(each) for each in self.kept_groups()}
+
     def last_kept_groups(self) -> list[KeptGroupStats]:
         """Like `kept_groups`, but thread-safe, and up to a second old."""
         keeper = self._lifecycle.running().discovery.keeper

@@ -11,7 +11,6 @@ import contextlib
 import fcntl
 import json
 import os
-import re
 from pathlib import Path
 
 import attrs
@@ -19,6 +18,7 @@ import attrs
 from plumtree_quic import structs
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
+from plumtree_quic.instance_dirs import MARKER_FILE, instance_directories, may_have_work
 from plumtree_quic.node.state_dir import (
     ADOPTION_LOCK_FILE,
     LOCK_FILE,
@@ -27,10 +27,7 @@ from plumtree_quic.node.state_dir import (
     write_atomically,
 )
 
-MARKER_FILE = "outbox"
 MAX_MARKER_BYTES = 4 << 10
-# The subdirectories that `StateDir.acquire` creates.
-_INSTANCE_DIRECTORY = re.compile(r"(worker-)?[0-9]+")
 
 
 @structs.frozen
@@ -73,19 +70,13 @@ class Siblings:
 
     def unused(self) -> list[Path]:
         """Return the directories that may have work to adopt, and are not locked."""
-        try:
-            paths = sorted(self._root.iterdir())
-        except OSError:
-            return []  # it holds this node's own store, which reports that
-        paths = [each for each in paths if _INSTANCE_DIRECTORY.fullmatch(each.name)]
-        return [
-            each for each in (self._root, *paths) if each != self._own and self._is_unused(each)
-        ]
+        directories = instance_directories(self._root)
+        return [each for each in directories if each != self._own and self._is_unused(each)]
 
     def _is_unused(self, directory: Path) -> bool:
         claim = Claim(directory)
         try:
-            return os.path.lexists(directory / MARKER_FILE) and self.claim(claim)
+            return may_have_work(directory) and self.claim(claim)
         except OSError:
             return True  # the attempt to adopt it reports the error
         finally:

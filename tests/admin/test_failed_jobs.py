@@ -5,6 +5,7 @@ import io
 import json
 import os
 import socket
+from types import SimpleNamespace
 
 import pytest
 
@@ -24,7 +25,7 @@ from plumtree_quic import (
 from plumtree_quic.admin import control_client, permissions
 from plumtree_quic.admin.control_client import send_request, socket_path
 from plumtree_quic.cli import main
-from plumtree_quic.node.siblings import MARKER_FILE
+from plumtree_quic.instance_dirs import MARKER_FILE
 from tests.rigs import inside
 from tests.rigs.failed_jobs import MIN_MESSAGES, broken_replica, declaring, fail_jobs
 from tests.rigs.other_user import GROUP
@@ -172,11 +173,13 @@ async def test_command_lists_retries_and_discards(pki, tmp_path, command, monkey
     async with declaring(pki, tmp_path) as node, broken_replica(pki, node) as worker:
         ids = await fail_jobs(node, 4)
         worker.work = None
-        lines = [f"{each} [orders]\n" for each in ids]
+        now = (await node.failed("g"))[0].published_at + 3 * 86_400
+        monkeypatch.setattr("plumtree_quic.cli.failed.time", SimpleNamespace(time=lambda: now))
+        lines = [f"{each} [orders] age 3.0 days\n" for each in ids]
         summary = "failed jobs of group 'g' listed: 4\n"
         assert await command("failed", "g") == (0, "".join(lines), summary)
         _, output, _ = await command("failed", "g", "--json", "--limit", 1)
-        job = {"id": str(ids[0]), "topic": "orders", "state_dir": str(tmp_path)}
+        job = {"id": str(ids[0]), "topic": "orders", "state_dir": str(tmp_path), "age_s": 259_200}
         assert json.loads(output) == job
         for words in (("h",), ("g", "--discard", ids[0], "a/1/1")):
             assert (await command("failed", *words))[:2] == (1, "")
@@ -230,7 +233,7 @@ async def test_all_instances_of_a_state_directory_are_covered(
         async with AsyncClient(tmp_path / "worker-2", timeout=WAIT_S) as narrow:
             assert await failed_ids(narrow) == ids[3:]
         _, output, errors = await command("failed", "g")
-        assert output.split()[::2] == list(map(str, ids))
+        assert [line.split()[0] for line in output.splitlines()] == list(map(str, ids))
         assert f"listed in {tmp_path / 'worker-2'}: 3" in errors
         for group, bad_ids in (("h", None), ("g", [ids[0], ids[3], "a/1/1"])):
             with pytest.raises(ConfigError):

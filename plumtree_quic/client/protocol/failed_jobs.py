@@ -15,19 +15,20 @@ from plumtree_quic.ids import MessageId, NodeId
 PAGE_SIZE = 1_000
 
 Page = list[list[Any]]
-"""The origin, epoch, sequence number and topic of each job."""
+"""The origin, epoch, sequence number and topic of each job, and optionally its publication time."""
 
 
-def pack_page(jobs: Iterable[FailedMessage]) -> Page:
-    """Convert jobs to values that JSON can represent."""
-    return [[job.id.origin, job.id.epoch, job.id.seq, job.topic] for job in jobs]
+def pack_page(jobs: Iterable[FailedMessage], *, has_times: bool) -> Page:
+    """Convert jobs to values that JSON can represent. Older clients reject rows with a time."""
+    rows = [[job.id.origin, job.id.epoch, job.id.seq, job.topic, job.published_at] for job in jobs]
+    return rows if has_times else [row[:-1] for row in rows]
 
 
 def unpack_page(page: Page) -> list[FailedMessage]:
     """Reverse `pack_page`."""
     return [
-        FailedMessage(MessageId(NodeId(origin), epoch, seq), topic)
-        for origin, epoch, seq, topic in page
+        FailedMessage(MessageId(NodeId(origin), epoch, seq), topic, rest[0] if rest else None)
+        for origin, epoch, seq, topic, *rest in page
     ]
 
 

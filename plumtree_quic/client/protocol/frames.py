@@ -3,7 +3,6 @@
 A frame is a 4-byte big-endian length, a header of one line of JSON, and an optional binary body.
 """
 
-import contextlib
 import json
 import os
 from collections.abc import Mapping
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from plumtree_quic import errors
 from plumtree_quic.errors import ConfigError, PlumtreeError
+from plumtree_quic.instance_dirs import instance_directories
 from plumtree_quic.system import MAX_SOCKET_PATH_BYTES
 
 if TYPE_CHECKING:
@@ -67,11 +67,9 @@ def check_socket_path(path: Path) -> Path:
 
 def sockets_in(state_dir: str | os.PathLike[str]) -> list[Path]:
     """Return the sockets of all nodes that share `state_dir`, including stale ones."""
-    in_subdirs: list[Path] = []
-    with contextlib.suppress(OSError):  # the directory may be removed concurrently
-        in_subdirs += Path(state_dir).glob(f"*/{SOCKET_NAME}")
-    default = Path(state_dir, SOCKET_NAME)
-    return [default, *in_subdirs] if os.path.exists(default) or not in_subdirs else in_subdirs
+    directories = instance_directories(Path(state_dir), or_containing=(SOCKET_NAME,))
+    paths = [directory / SOCKET_NAME for directory in directories]
+    return list(filter(os.path.exists, paths)) or paths[:1]
 
 
 def pack(fields: Mapping[str, Any], body: bytes = b"") -> bytes:

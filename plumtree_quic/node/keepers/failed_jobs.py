@@ -21,6 +21,7 @@ from plumtree_quic.node.keepers.holdings import Holdings
 from plumtree_quic.node.keepers.outbox import SLICE_ROWS
 from plumtree_quic.node.pubsub.broadcaster import Broadcaster
 from plumtree_quic.node.pubsub.encryption import Decrypter
+from plumtree_quic.observe.application import KeptGroupStats
 from plumtree_quic.proto.groups.sets import SeqSets, size_of
 from plumtree_quic.proto.keepers.declared import DeclaredGroup
 from plumtree_quic.proto.keepers.directory import Directory
@@ -93,6 +94,22 @@ class FailedJobs:
 
     # --- operations -------------------------------------------------------------------------------
 
+    def job_ids(self, group: KeptGroupStats) -> dict[str, object]:
+        """Return a group's jobs as JSON, so that `status` can merge those of several instances."""
+        if (declared := self._directory.declared.get(group.name)) is None:
+            ledgers = [each.ledger for each in self._directory.named(group.name)]
+            return {
+                "pending_ids": _id_ranges(*(each.pending for each in ledgers)),
+                # If it counts as declared nevertheless, its record is corrupt.
+                "is_loaded": not group.is_declared and all(each.is_loaded for each in ledgers),
+            }
+        pending = [declared.pending, *(each.pending for each in declared.ledgers)]
+        return {
+            "pending_ids": _id_ranges(*pending),
+            "failed_ids": _id_ranges(declared.failed),
+            "is_loaded": declared.is_loaded,
+        }
+
     async def _group(self, name: str) -> DeclaredGroup:
         while True:
             self._check_running()
@@ -142,14 +159,13 @@ class FailedJobs:
                 topics = wire.topics_of(bundle) if spans else []
                 for seq in (seq for first, last in spans for seq in range(first, last + 1)):
                     job_id = MessageId(stored.origin, bundle.epoch, seq)
-                    found.append(
-                        (bundle.signed_at, FailedMessage(job_id, topics[seq - bundle.first]))
-                    )
+                    topic = topics[seq - bundle.first]
+                    found.append(FailedMessage(job_id, topic, bundle.signed_at / 1000))
                     count += 1
                 if limit is not None and count >= limit:
                     break
-        found.sort(key=lambda each: each[0])
-        return [job for _, job in found[:limit]]
+        found.sort(key=lambda job: job.published_at or 0.0)
+        return found[:limit]
 
     async def discard(self, name: str, ids: Ids) -> int:
         """See `Node.discard_failed`."""
@@ -249,6 +265,14 @@ def _fail(declared: DeclaredGroup, stream: Process, ranges: list[Range], reason:
             reason,
             extra={"event": "group.failed"},
         )
+
+
+def _id_ranges(*sets: SeqSets[Process]) -> list[tuple[str, list[Range]]]:
+    return [
+        (f"{origin.hex()}/{epoch}", seqs.ranges())
+        for each in sets
+        for (origin, epoch), seqs in each.items()
+    ]
 
 
 def _open(decrypter: Decrypter, bundles: Iterable[StoredBundle]) -> list[Message]:
