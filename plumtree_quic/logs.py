@@ -149,6 +149,9 @@ class Limit(logging.Filter):
     number of dropped records in its `suppressed` attribute. Records without an `event` attribute
     are grouped by the source line that logged them.
 
+    Records of failed jobs, whose `outcome` is "kept", always pass, because nothing else has the
+    reason for the failure.
+
     Args:
         clock: returns monotonic time in seconds.
     """
@@ -160,6 +163,8 @@ class Limit(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Return whether to log this record."""
+        if getattr(record, "outcome", None) == "kept":
+            return True
         event_type = getattr(record, "event", f"{record.pathname}:{record.lineno}")
         now = self._clock()
         window = self._windows.setdefault(event_type, _Window(now + WINDOW_S))

@@ -52,11 +52,20 @@ class Failures:
         return self._throttle.allow(time.monotonic(), subject)
 
     def on_invalid_payload(
-        self, label: str, origin: NodeId, reason: object, fields: dict[str, str] | None = None
+        self,
+        label: str,
+        origin: NodeId,
+        reason: object,
+        fields: dict[str, str] | None = None,
+        *,
+        is_job: bool = False,
     ) -> None:
-        """Count a payload that the subscriber or handler `label` never saw. Logs `fields` too."""
+        """Count a payload that the subscriber or handler `label` never saw. Logs `fields` too.
+
+        A job of a durable group is always logged, so that it can be found by its ID.
+        """
         self.payloads_invalid += 1
-        if self.should_log(f"payload for {label}"):
+        if is_job or self.should_log(f"payload for {label}"):
             extra = {"event": "payload.invalid", "peer": origin, **(fields or {})}
             reason = escape(str(reason))
             logger.warning("%s rejected a payload from %s: %s", label, origin, reason, extra=extra)

@@ -22,7 +22,7 @@ from plumtree_quic.node.keepers.outbox import SLICE_ROWS
 from plumtree_quic.node.pubsub.broadcaster import Broadcaster
 from plumtree_quic.node.pubsub.encryption import Decrypter
 from plumtree_quic.observe.application import KeptGroupStats
-from plumtree_quic.proto.groups.sets import SeqSets, size_of
+from plumtree_quic.proto.groups.sets import SeqSets
 from plumtree_quic.proto.keepers.declared import DeclaredGroup
 from plumtree_quic.proto.keepers.directory import Directory
 from plumtree_quic.store.contract import StoredBundle
@@ -34,6 +34,8 @@ RETRY_BATCH_MESSAGES = 256
 RETRY_BATCH_BYTES = 1 << 20
 # Scattered IDs take about 10 µs each, so the event loop runs after this many.
 SLICE_IDS = 2_000
+# Leaves room for the rest of the line, which `JsonLines` truncates at 1,000 characters.
+LOGGED_ID_CHARACTERS = 600
 LOAD_POLL_INTERVAL_S = 0.05
 Ids = Collection[MessageId | str] | None
 
@@ -64,7 +66,7 @@ class FailedJobs:
             held = [sets for group in groups for sets in group.held_sets()]
             failed = Intervals.of(islice(self._undeliverable(declared, stream, held), SLICE_ROWS))
             reason = "their certificate has expired or is rejected, or their key is lost"
-            _fail(declared, stream, failed.ranges(), reason)
+            self._fail(declared, stream, failed.ranges(), reason)
 
     def fail_refused(self, declared: DeclaredGroup, refused: Mapping[Process, list[Range]]) -> None:
         """Fail the jobs that one ledger's replicas have refused, unless another's hold them."""
@@ -73,7 +75,27 @@ class FailedJobs:
             for group in self._directory.serving(declared):
                 for held in group.held_sets():
                     failed = held.missing(stream, failed)
-            _fail(declared, stream, failed, "every replica rejects them, or cannot read them")
+            self._fail(declared, stream, failed, "every replica rejects them, or cannot read them")
+
+    def _fail(
+        self, declared: DeclaredGroup, stream: Process, ranges: list[Range], reason: str
+    ) -> None:
+        if ranges:
+            declared.finish(stream, ranges, ranges)
+            self._log(declared.name, stream, ranges, reason)
+
+    def _log(self, name: str, stream: Process, ranges: list[Range], reason: str) -> None:
+        """Log each ID in full, so that a search finds it."""
+        origin = self._holdings.archive.origin_of(stream)
+        prefix = f"{origin.name if origin else 'unknown'}/{stream[1]}"
+        ids = (f"{prefix}/{seq}" for first, last in ranges for seq in range(first, last + 1))
+        ids_per_line = max(1, LOGGED_ID_CHARACTERS // len(f"{prefix}/{ranges[-1][1]} "))
+        while batch := list(islice(ids, ids_per_line)):
+            logger.warning(
+                "%d jobs of group %r have failed, because %s; retry or discard them: %s",
+                *(len(batch), name, reason, " ".join(batch)),
+                extra={"event": "group.failed", "outcome": "kept"},
+            )
 
     def _undeliverable(
         self, declared: DeclaredGroup, stream: Process, held: list[SeqSets[Process]]
@@ -253,18 +275,6 @@ class FailedJobs:
             extra = {"event": "group.failed"}
             logger.warning("failed jobs of group %r were %s: %d", name, outcome, count, extra=extra)
             await self._save()
-
-
-def _fail(declared: DeclaredGroup, stream: Process, ranges: list[Range], reason: str) -> None:
-    if ranges:
-        declared.finish(stream, ranges, ranges)
-        logger.warning(
-            "%d jobs of group %r have failed, because %s; retry or discard them",
-            size_of(ranges),
-            declared.name,
-            reason,
-            extra={"event": "group.failed"},
-        )
 
 
 def _id_ranges(*sets: SeqSets[Process]) -> list[tuple[str, list[Range]]]:

@@ -402,7 +402,7 @@ async def test_job_is_accepted_only_if_its_headers_leave_room_for_a_retry():
 
 @pytest.mark.parametrize("is_taken", [False, True])
 @virtual
-async def test_job_that_every_replica_rejects_has_failed(is_taken, monkeypatch):
+async def test_job_that_every_replica_rejects_has_failed(is_taken, monkeypatch, caplog):
     monkeypatch.setattr("plumtree_quic.proto.keepers.refusals.CHECK_INTERVAL_S", 70.0)
     async with cluster(0, config=quiet_config()) as net:
         shop = Shop(net, call_s=1_000 * is_taken, key=None, order="unordered")
@@ -413,6 +413,8 @@ async def test_job_that_every_replica_rejects_has_failed(is_taken, monkeypatch):
         assert await web.failed("g") == []
         await asyncio.sleep(160)
         assert [job.id for job in await web.failed("g")] == ([] if is_taken else [receipt.id])
+        lines = [each for each in caplog.messages if each.endswith(f"them: {receipt.id}")]
+        assert ["every replica rejects" in each for each in lines] == ([] if is_taken else [True])
 
 
 @virtual

@@ -1,0 +1,52 @@
+"""Every failed job can be found by its ID in a log, with the reason."""
+
+import asyncio
+from dataclasses import dataclass
+
+import pytest
+
+from plumtree_quic import GiveUp
+from plumtree_quic.logs import MAX_LINES, JsonLines, Limit
+from plumtree_quic.testing import cluster
+from plumtree_quic.typed import typed
+from tests.rigs.durable import Shop
+from tests.rigs.private import virtual
+
+pytestmark = pytest.mark.slow
+
+
+@dataclass
+class Charge:
+    cents: int
+
+
+@typed
+async def bill(charge: Charge) -> None:
+    if charge.cents == 3:
+        await asyncio.sleep(5)
+    raise GiveUp("declined") if charge.cents == 1 else ConnectionError("no bank")
+
+
+def logged_words(caplog, reason):
+    """Return the words of the lines with a reason, after rate limiting and truncation."""
+    lines = map(JsonLines().format, filter(Limit().filter, caplog.records))
+    return {word.strip('",') for line in lines if reason in line for word in line.split()}
+
+
+@pytest.mark.parametrize(
+    ("cents", "reason"),
+    [(b'"s3cret"', "not a valid"), (b"1", "declined"), (b"2", "no bank"), (b"3", "timeout of")],
+)
+@virtual
+async def test_burst_of_failed_calls(caplog, cents, reason):
+    async with cluster(1) as net:
+        web = await Shop(net).open()
+        web.keep_for("g", topics="orders", replicas="/node/a")
+        net[0].subscriber("orders", bill, group="g", durable=True, timeout=0.01)
+        await asyncio.sleep(10)
+        await web.broadcast_many([b'{"cents": %b}' % cents] * (MAX_LINES + 1), "orders")
+        await asyncio.sleep(10)
+        ids = {str(job.id) for job in await web.failed("g")}
+    assert len(ids) == MAX_LINES + 1
+    assert ids <= logged_words(caplog, reason)
+    assert not logged_words(caplog, "s3cret")
