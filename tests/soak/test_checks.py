@@ -13,6 +13,7 @@ from tests.soak.system.history import (
     GROUP,
     Blackout,
     Call,
+    ClusterRestart,
     Confirmation,
     Event,
     HealthSample,
@@ -1153,3 +1154,58 @@ def test_outbox_keeps_its_limit(extra, violated):
     story = with_waiting_jobs(SMALL_OUTBOX + extra)
     story.call("worker#2", story.publish(12.0), 21.0)
     assert story.violated == violated
+
+
+# --- restarts of the whole cluster ----------------------------------------------------------------
+
+
+@pytest.fixture
+def restarted():
+    """A job is handled, and then api-1 and the replica are down from 10 s to 20 s."""
+    story = Story("groups durable declared", "worker#1", "worker#2")
+    story.call("worker#1", story.publish(1.0), 2.0)
+    story.history.cluster_restarts.append(ClusterRestart(9.0, 11.0))
+    story.black_out(10.0, 20.0)
+    story.processes["api-1"] = story.end("api-1", 10.0, is_graceful=True, back_at=20.0)
+    assert not violated_by_restart(story)
+    return story
+
+
+def violated_by_restart(story):
+    return {name for name, _ in checks.judge(story.history, checks.RESTART_CHECKS).violations}
+
+
+def test_job_that_was_recorded_as_finished_must_not_run_or_be_listed(restarted):
+    history = restarted.history
+    invariants = {"finished jobs stay finished", "finished jobs are not listed"}
+    restarted.call("worker#2", history.sent[0], 21.0)
+    history.listings.append(Listing(restarted["api-1"], 25.0, history.sent))
+    assert invariants.isdisjoint(violated_by_restart(restarted))
+    history.cluster_restarts[0].finished = history.sent
+    assert invariants <= violated_by_restart(restarted)
+
+
+def test_pending_job_must_run_after_a_cluster_restart(restarted):
+    sent = restarted.publish(9.5, "api-2")
+    assert violated_by_restart(restarted) == {"pending jobs survive a restart"}
+    restarted.call("worker#2", sent, 21.0)
+    assert not violated_by_restart(restarted)
+
+
+def test_only_a_node_with_other_consumers_may_report_a_gap(restarted):
+    restarted["api-1"].losses.append((25.0, "tree_ids_missed", 1))
+    assert "no alarm without a loss" not in violated_by_restart(restarted)
+    restarted["api-1"].has_other_consumers = False
+    assert "no alarm without a loss" in violated_by_restart(restarted)
+
+
+def test_stopping_replica_must_not_report_declared_work(restarted):
+    restarted["worker#1"].losses.append((10.5, "group_dropped_abandoned", 1))
+    assert "no alarm without a loss" in violated_by_restart(restarted)
+
+
+def test_security_warning_after_a_cluster_restart_needs_a_cause(restarted):
+    restarted["api-1"].security_warnings.append((25.0, "signature.refused", {"peer": "reader-2"}))
+    assert violated_by_restart(restarted) == {"no security warning"}
+    restarted.history.revoked["reader-2"] = 5.0
+    assert not violated_by_restart(restarted)

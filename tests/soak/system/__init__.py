@@ -4,7 +4,8 @@ A seed selects a combination of features (plan.py). The run starts nodes (deploy
 disk.py, instances.py) under policies (policies.py), gives them work (workload.py, failed_jobs.py,
 maps.py) and injects faults (faults.py, blackouts.py, pauses.py, renewal.py), or follows a script
 (scenarios.py). Everything that happens is recorded (history.py, secrecy.py), and checked against
-eight rules (checks.py, losses.py, order.py, waits.py, declared.py). All exemptions are in
+nine rules (checks.py, losses.py, order.py, waits.py, declared.py, finished.py). A run with a
+durable group ends with restarts of the whole cluster (cluster_restarts.py). All exemptions are in
 exemptions.py, which finds its evidence through events.py and keepers.py. A seed determines the
 whole run (trace.py).
 

@@ -17,6 +17,9 @@
 8. A declared job is handled or listed as failed if its publisher's disk returns, with no exemption.
    The list is true, a retry runs only in its group, and `OutboxFull` means that the outbox was
    nearly full and that nothing was sent (declared.py).
+9. After a graceful stop of all nodes, they can start in any order and number. No declared job that
+   its publisher had recorded as finished runs again or is listed as failed, no pending job is lost,
+   and no loss alarm or security warning is false (finished.py).
 
 Secrecy has no exemptions.
 """
@@ -26,7 +29,7 @@ from math import inf
 
 import attrs
 
-from tests.soak.system import declared, events, keepers, losses, order, waits
+from tests.soak.system import declared, events, finished, keepers, losses, order, waits
 from tests.soak.system.exemptions import RECOVERY_S, Finding, first_use
 from tests.soak.system.history import GROUP, SPREAD_S
 from tests.soak.system.sites import has_path, serves_requests
@@ -192,6 +195,21 @@ CHECKS = (
     check_secrecy,
     check_map_entries,
 )
+# Waits and order are left out, because they depend on when each publisher returns.
+RESTART_CHECKS = (
+    finished.check_finished,
+    finished.check_pending,
+    finished.check_alarms,
+    finished.check_security_warnings,
+    losses.check_dead_letters,
+    losses.check_reports,
+    losses.check_gaps,
+    declared.check_listed,
+    order.check_once,
+    check_health,
+    check_audience,
+    check_secrecy,
+)
 
 
 @attrs.frozen
@@ -202,9 +220,9 @@ class Verdict:
     exemptions: Counter
 
 
-def judge(history):
+def judge(history, checks=CHECKS):
     verdict = Verdict(list(history.violations), Counter())
-    for check in CHECKS:
+    for check in checks:
         for finding in check(history):
             use = finding.use
             if use is None:

@@ -9,6 +9,7 @@ from pathlib import Path
 import attrs
 
 from plumtree_quic import Delegate, MemberState, MemoryStore, Node, Policy, QuicConfig
+from plumtree_quic.security.audit import OPERATOR_EVENTS
 from tests.rigs import inside
 from tests.rigs.topology import allow_if
 from tests.soak.system.disk import Disk
@@ -25,12 +26,29 @@ POLL_INTERVAL_S = 0.05
 REJOIN_POLL_S = 0.25
 
 
-class Recorder(Delegate):
-    """Records the arrivals and the loss reports of one process."""
+class AlarmRecorder(Delegate):
+    """Records the security warnings and the loss reports of one process."""
 
     def __init__(self, deployment, process):
         self._deployment = deployment
         self._process = process
+
+    def on_security_event(self, kind, fields):
+        if kind not in OPERATOR_EVENTS:
+            self._process.security_warnings.append((self._deployment.now(), kind, dict(fields)))
+
+    def on_loss(self, loss):
+        self._deployment.trace.add_event(f"{self._process.name} reports {loss}")
+        is_running = self._process in self._deployment.nodes
+        role = self._process.role
+        is_other_group = role == WITNESS and loss.reason.startswith("group_dropped_")
+        if loss.is_final and is_running and role != "spy" and not is_other_group:
+            self._process.losses.append((self._deployment.now(), loss.reason, loss.count))
+            self._deployment.log(f"{self._process.name} reports {loss.count} {loss.reason}")
+
+
+class Recorder(AlarmRecorder):
+    """Also records arrivals, which makes its node a consumer of every topic."""
 
     def on_deliver(self, message):
         self._deployment.trace.add_event(f"{self._process.name} delivers {message.id}")
@@ -43,15 +61,6 @@ class Recorder(Delegate):
             history.sources[message.id] = sent
         else:
             self._process.arrivals.setdefault(sent.number, self._deployment.now())
-
-    def on_loss(self, loss):
-        self._deployment.trace.add_event(f"{self._process.name} reports {loss}")
-        is_running = self._process in self._deployment.nodes
-        role = self._process.role
-        is_other_group = role == WITNESS and loss.reason.startswith("group_dropped_")
-        if loss.is_final and is_running and role != "spy" and not is_other_group:
-            self._process.losses.append((self._deployment.now(), loss.reason, loss.count))
-            self._deployment.log(f"{self._process.name} reports {loss.count} {loss.reason}")
 
 
 class Deployment:
@@ -86,6 +95,7 @@ class Deployment:
         self._loop = asyncio.get_running_loop()
         self._began_at = self._loop.time()
         self._replica_numbers = itertools.count(1)
+        self._addresses = {}
         self._tasks = []
         self._waiters = []
         self.patches = contextlib.ExitStack()
@@ -162,6 +172,8 @@ class Deployment:
         if name in INSTANCES:
             await self.instances.lock_directory(name)
         process = Process(name, self.now())
+        if self.history.cluster_restarts and "declared" in self.plan and "maps" not in self.plan:
+            process.has_other_consumers = process.role not in ("api", "worker")
         node = self._make_node(process)
         self.history.processes.append(process)
         self.nodes[process] = node
@@ -194,7 +206,10 @@ class Deployment:
         return process
 
     async def add_replica(self, identity="worker"):
-        return await self.start(f"{identity}#{next(self._replica_numbers)}")
+        return await self.start(self.next_replica_name(identity))
+
+    def next_replica_name(self, identity="worker"):
+        return f"{identity}#{next(self._replica_numbers)}"
 
     def _make_node(self, process):
         name = process.name
@@ -218,6 +233,11 @@ class Deployment:
         }
         seed_count = 1 if self.plan.has_hub else 3  # the hub comes first
         seeds = [seed for seed in environ["PLUMTREE_SEEDS"].split(",")[:seed_count] if seed]
+        self._addresses[name] = environ["PLUMTREE_ADVERTISE_ADDR"]
+        if self.history.cluster_restarts:  # any node can be the first
+            running = [self._addresses[each.name] for each in self.nodes]
+            seeds = list(dict.fromkeys(seeds + running[:1]))
+        recorder = Recorder if process.has_other_consumers else AlarmRecorder
         if "names" in self.plan:
             seeds = [f"localhost:{seed.rpartition(':')[2]}" for seed in seeds]
         return Node(
@@ -225,7 +245,7 @@ class Deployment:
             listen=environ["PLUMTREE_LISTEN"],
             seeds=seeds,
             instance=environ.get("PLUMTREE_INSTANCE"),
-            delegate=Recorder(self, process),
+            delegate=recorder(self, process),
             policy=policy,
             **self.instances.storage if name in INSTANCES else storage,
         )

@@ -62,6 +62,8 @@ class Process:
     has_lost_keys: bool = False  # from its store, after it crashed
     gaps: list = attrs.field(factory=list)
     on_gap_times: list[float] = attrs.field(factory=list)
+    security_warnings: list[tuple[float, str, dict]] = attrs.field(factory=list)
+    has_other_consumers: bool = True  # than a declared group; `on_deliver` is one
 
     @property
     def role(self):
@@ -172,6 +174,19 @@ class Blackout:
 
     began_at: float
     ended_at: float = inf
+
+
+@attrs.define(eq=False)
+class ClusterRestart:
+    """A graceful restart of all nodes. The last one had closed at `stopped_at`.
+
+    Attributes:
+        finished: the declared jobs that were finished then, according to the publishers' stores.
+    """
+
+    began_at: float
+    stopped_at: float = inf
+    finished: list[Sent] = attrs.field(factory=list)
 
 
 @attrs.define(eq=False)
@@ -303,6 +318,7 @@ class History:
     dead_letters: dict[tuple[str, int], str] = attrs.field(factory=dict)
     partitions: list[Partition] = attrs.field(factory=list)
     blackouts: list[Blackout] = attrs.field(factory=list)
+    cluster_restarts: list[ClusterRestart] = attrs.field(factory=list)
     listings: list[Listing] = attrs.field(factory=list)
     resolutions: list[Resolution] = attrs.field(factory=list)
     other_group: list[Sent] = attrs.field(factory=list)
@@ -324,6 +340,10 @@ class History:
     violations: list[tuple[str, str]] = attrs.field(factory=list)
     timeline: list[tuple[float, str]] = attrs.field(factory=list)
     counts: Counter = attrs.field(factory=Counter)
+
+    @property
+    def restarts_began_at(self):
+        return self.cluster_restarts[0].began_at if self.cluster_restarts else inf
 
     def add_call(self, call):
         self.calls[call.process.consumer][call.sent.number].append(call)

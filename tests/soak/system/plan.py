@@ -153,13 +153,19 @@ DURABLE_FEATURES = {
         needs=("declared",),
         excludes=("old_backlog", "maps"),  # maps.py needs a state directory for each name
     ),
+    "full_restart": Feature(
+        1.0,
+        "at the end, all nodes stop gracefully, and fewer start in random order, twice",
+        needs=("durable",),
+        excludes=("sites", "many_nodes"),  # a keeper needs a link to a replica; CPU time
+    ),
 }
 FEATURES |= DURABLE_FEATURES
 # The features that break an assumption of rule 1; see checks.py.
 FAULTS = (
     *DISRUPTIONS,
     *("dead_letters", "scale_to_zero", "all_crash", "keeper_faults", "expiry"),
-    *("long_outage", "failed_jobs", "adoption"),
+    *("long_outage", "failed_jobs", "adoption", "full_restart"),
     *("policies", "own_policies", "new_readers", "sites", "star"),
 )
 KEEPER_RESTARTS = ("restarts", "drain")

@@ -10,8 +10,9 @@ import attrs
 
 from plumtree_quic.testing import cluster, run_in_virtual_time
 from tests.rigs.virtual_time import START_TIME
-from tests.soak.system import checks, declared, losses, renewal
+from tests.soak.system import checks, declared, finished, losses, renewal
 from tests.soak.system.blackouts import Blackouts
+from tests.soak.system.cluster_restarts import ClusterRestarts
 from tests.soak.system.deployment import Deployment
 from tests.soak.system.failed_jobs import Operator
 from tests.soak.system.faults import Faults
@@ -113,23 +114,35 @@ class System:
         for publisher in deployment.serving("api"):  # only a later message reveals a gap
             await self.workload.publish(publisher, topic="news", size=20)
         checks_of_maps = (each.check() for each in self.maps)
-        await asyncio.gather(self._observe(), self._until_handled(), *checks_of_maps)
+        handled = self._until_handled((losses.check_delivery, declared.check_kept))
+        await asyncio.gather(self._observe(), handled, *checks_of_maps)
+
+    async def restart_cluster(self):
+        deployment = self.deployment
+        await ClusterRestarts(deployment, self.workload, self.blackouts).inject()
+        deadline = self.history.blackouts[-1].ended_at + OBSERVATION_S
+        await self._until_handled([finished.check_pending])
+        nodes = deployment.nodes
+        while deployment.now() < deadline and any(each.health().reasons for each in nodes.values()):
+            await asyncio.sleep(5.0)
+        deployment.sample_health(is_final=True)
+        # A node that stops reports what it was still waiting for.
+        await asyncio.gather(*map(deployment.stop, list(nodes)))
 
     async def _observe(self):
         await asyncio.sleep(OBSERVATION_S)
         self.deployment.sample_health(is_final=True)
 
-    async def _until_handled(self):
+    async def _until_handled(self, checks):
         history = self.history
         active_at = self.deployment.now()
-        while self._is_group_busy() or self._is_any_missing():
+        while self._is_group_busy() or self._is_any_missing(checks):
             active_at = max([active_at, *(call.started_at for call in history.all_calls(GROUP))])
             if self.deployment.now() > active_at + PATIENCE_S:
                 break
             await asyncio.sleep(5.0)
 
-    def _is_any_missing(self):
-        checks = (losses.check_delivery, declared.check_kept)
+    def _is_any_missing(self, checks):
         return not all(finding.use for check in checks for finding in check(self.history))
 
     def _is_group_busy(self):
@@ -176,6 +189,13 @@ def run(plan, script=random_script, on_trace_line=None):
     exemptions = Counter()
     start_time = renewal.WALL_CLOCK if "renewal" in plan else START_TIME
 
+    async def restart_and_judge(system):
+        before = checks.judge(history, checks.RESTART_CHECKS)
+        await system.restart_cluster()
+        after = checks.judge(history, checks.RESTART_CHECKS)
+        violations.extend(each for each in after.violations if each not in before.violations)
+        exemptions.update(after.exemptions - before.exemptions)
+
     async def main(directory):
         async with cluster(0) as net:
             system = System(history, trace, net, directory)
@@ -187,6 +207,8 @@ def run(plan, script=random_script, on_trace_line=None):
                 verdict = checks.judge(history)
                 violations.extend(verdict.violations)
                 exemptions.update(verdict.exemptions)
+                if "full_restart" in plan:
+                    await restart_and_judge(system)
             finally:
                 await system.deployment.close()
 

@@ -492,3 +492,9 @@ async def fewer_instances(system):
     await system.workload.burst(system.deployment.process(INSTANCES[1]), 10)
     await system.deployment.stop(system.deployment.process(INSTANCES[1]))
     await system.blackouts.end(blackout)
+
+
+@scenario("full_restart adoption private expiry", **SMALL_SHOP)
+async def everything_restarts(system):
+    """All nodes stop gracefully with finished and pending jobs, and fewer start in random order."""
+    await system.workload.burst(system.deployment.process(INSTANCES[1]), 10)

@@ -90,6 +90,7 @@ class Workload:
         self._now = deployment.now
         self.work_s = self._plan.work_s
         self.max_work_s = inf
+        self.publishes_results = "results" in self._plan
         self.database = asyncio.Event()
         self.database.set()
         deployment.before_start.append(self._register)
@@ -410,7 +411,7 @@ class Workload:
             await asyncio.sleep(3_600.0)
         if call.attempt <= sent.failures or (is_replica and sent.is_buggy):
             return "failed"
-        if is_replica and "results" in self._plan:
+        if is_replica and self.publishes_results:
             result = await self.publish(process, topic="results", size=20)
             if result.accepted_at == inf:
                 return "refused"

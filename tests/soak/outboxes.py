@@ -1,0 +1,25 @@
+"""Reads from a stopped publisher's store which jobs it has not recorded as finished."""
+
+from plumtree_quic import MessageId
+from plumtree_quic.ids import member_key
+from plumtree_quic.node.keepers.saved_ledgers import SavedLedgers
+
+
+def unfinished_jobs(store):
+    """Yield the ID of each message in an outbox, unless its declared group has finished it."""
+    contents = store.recover_outbox()
+    groups = list(SavedLedgers(store, {}).read_declared(contents.values))
+    for row in contents.rows:
+        stream = (member_key(row.origin), row.epoch)
+        for seq in range(row.first, row.last + 1):
+            if not any(_is_finished(group, stream, (seq, seq)) for group in groups):
+                yield MessageId(row.origin, row.epoch, seq)
+
+
+def failed_count(store):
+    groups = SavedLedgers(store, {}).read_declared(store.recover_outbox().values)
+    return sum(group.failed.size() for group in groups)
+
+
+def _is_finished(group, stream, span):
+    return group.seen.inside(stream, [span]) and not group.count_jobs(stream, span)

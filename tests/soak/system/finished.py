@@ -1,0 +1,61 @@
+"""Rule 9: a graceful restart of the whole cluster repeats no finished job, and reports nothing.
+
+These checks have no exemptions.
+"""
+
+from math import inf
+
+from tests.soak.system import losses
+from tests.soak.system.exemptions import Finding
+from tests.soak.system.history import GROUP
+
+
+def check_finished(history):
+    """A job that its publisher had recorded as finished does not run, and is not listed."""
+    recorded_at = {}
+    for restart in reversed(history.cluster_restarts):
+        recorded_at |= dict.fromkeys(restart.finished, restart.stopped_at)
+    for sent, at in recorded_at.items():
+        for call in history.calls_of(GROUP, sent):
+            if call.started_at > at:
+                yield Finding("finished jobs stay finished", f"{sent} ran again as {call}")
+    for listing in history.listings:
+        for sent in listing.jobs:
+            if listing.at > recorded_at.get(sent, inf):
+                text = f"{listing.process.name} lists {sent} at {listing.at:.3f}"
+                yield Finding("finished jobs are not listed", text)
+
+
+def check_pending(history):
+    """The group handles each job that was published around a restart, declared or not."""
+    for sent in history.sent:
+        is_owed = sent.is_job and history.restarts_began_at <= sent.accepted_at < inf
+        if is_owed and not sent.is_buggy and not losses.is_settled(history, GROUP, sent):
+            yield Finding("pending jobs survive a restart", f"{GROUP} lacks {sent}")
+
+
+def check_alarms(history):
+    """No node reports declared work as lost, or a gap unless it has another consumer."""
+    for process in history.processes if "declared" in history.plan else ():
+        calls = [call for call in history.all_calls(GROUP) if call.process is process]
+        has_failed = any(call.outcome == "failed" for call in calls)
+        for at, reason, count in process.losses:
+            if at < history.restarts_began_at or (has_failed and reason == "messages_failed"):
+                continue
+            is_about_jobs = reason.startswith(losses.JOB_PREFIXES)
+            if is_about_jobs or not process.has_other_consumers:
+                text = f"{process.name} reports {count} {reason} at {at:.3f}"
+                yield Finding("no alarm without a loss", text)
+
+
+def check_security_warnings(history):
+    """A restarted node warns only about a revoked identity, or a reader that a policy denies."""
+    for process in history.processes:
+        if process.started_at < history.restarts_began_at:
+            continue
+        for at, kind, fields in process.security_warnings:
+            is_denied = kind == "key.refused" and history.plan.has_spy
+            is_revoked = any(identity in str(fields) for identity in history.revoked)
+            if not (is_denied or is_revoked):
+                text = f"{process.name} logs {kind} at {at:.3f}: {fields}"
+                yield Finding("no security warning", text)
