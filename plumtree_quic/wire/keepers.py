@@ -237,6 +237,25 @@ def read_shape(row: tuple[Any, ...]) -> Shape:
     return Shape(topics, replicas, read_flag(row[2]), named)
 
 
+def pack_declarations(rows: Iterable[tuple[str, Sequence[str], bytes]]) -> bytes:
+    """Encode for each declared group its name, `replicas`, and indexes into a bundle's topics."""
+    fields = [(name, list(map(str, replicas)), indexes) for name, replicas, indexes in rows]
+    return values.pack(fields) if fields else b""
+
+
+def read_declarations(data: bytes) -> list[tuple[str, tuple[str, ...], bytes]]:
+    """Reverse `pack_declarations`."""
+    limit = len(data)
+    return [
+        (
+            values.read_text(name, limit),
+            read_patterns(replicas),
+            values.read_bytes(indexes, 1, limit),
+        )
+        for name, replicas, indexes, *_ in read_rows(values.unpack_array(data, 0), limit, 3)
+    ]
+
+
 def pack_topics(topics: Iterable[str]) -> list[tuple[str, bool]]:
     """Prepare topics and patterns for `values.pack`."""
     return [(str(each), isinstance(each, Topic)) for each in topics]

@@ -82,6 +82,11 @@ class SealedBody:
             self._plaintexts.append(varint(len(packed_ranges)) + packed_ranges + body)
             self.size += len(body)
 
+    @property
+    def max_encoded_size(self) -> int:
+        """An upper bound on what `encode` returns."""
+        return sum(len(each) + SECTION_OVERHEAD_BYTES for each in self._plaintexts)
+
     def encode(self, header: bytes) -> bytes:
         """Encrypt the private sections, bound to the bundle's `header`, and return the body."""
         parts = [b"\x00"]

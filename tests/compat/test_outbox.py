@@ -7,7 +7,8 @@ import sys
 
 import pytest
 
-from plumtree_quic import Node, PlumtreeConfig, StorageConfig
+from plumtree_quic import Node, PlumtreeConfig, StorageConfig, wire
+from plumtree_quic.wire.keepers import pack_declarations
 from tests.compat.conftest import HERE, between, since
 from tests.compat.group_member import TOPICS
 from tests.compat.test_private_topics import Member
@@ -187,3 +188,20 @@ async def test_released_replica_works_off_the_outbox(shop, released, current):
             await until(lambda: len(finished()) >= 20 and not web.stats()["outbox_messages"])
             assert await replica.stats("strikes", "links_down_protocol_error", "errors") == [0] * 3
     assert finished() == list(range(20))
+
+
+@pytest.mark.parametrize("previous", [None, (1, 9)])
+def test_released_node_ignores_the_declarations_in_a_bundle(released, tmp_path, previous):
+    messages = [("orders", b"4" * 100)]
+    bundle = wire.build_bundle(
+        origin=bytes(16),
+        epoch=2,
+        first=1,
+        messages=messages,
+        previous=previous,
+        zstd_level=1,
+        declare=lambda _: pack_declarations([("billing", [REPLICAS], b"\0")]),
+    )
+    code = f"from plumtree_quic.wire import *; print(open_bundle(parse_bundle({bundle.raw})))"
+    output = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, env=released)
+    assert output.decode().strip() == str(messages)

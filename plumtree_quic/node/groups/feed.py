@@ -8,7 +8,8 @@ from plumtree_quic.api.message import Gap, Message
 from plumtree_quic.api.subscribe import WhenFull
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.signed import Range
+from plumtree_quic.messages.signed import Bundle, Range
+from plumtree_quic.node.groups.history import History
 from plumtree_quic.node.pubsub.chunks import DroppedMessage
 from plumtree_quic.node.pubsub.fifo import (
     ExpectsEarlier,
@@ -51,6 +52,7 @@ class Feed(OrderedSubscription):
         predates_node: PredatesNode,
         when_full: WhenFull,
         buffer_bytes: int,
+        history: History,
         make_parcel: MakeParcel,
         receive: Callable[[Parcel], None],
         is_needed: Callable[[Process, int, int], bool],
@@ -73,6 +75,7 @@ class Feed(OrderedSubscription):
             when_full=when_full,
             buffer_bytes=buffer_bytes,
         )
+        self._history = history
         self._make_parcel = make_parcel
         self._receive = receive
         self._is_needed = is_needed
@@ -86,16 +89,25 @@ class Feed(OrderedSubscription):
     def in_transit(self) -> list[InTransit]:
         """Return the group's messages that are incomplete, held back or waiting for a key."""
         held = [
-            InTransit(each.stream, each.first, each.last, each.entries) for each in self.held_back
+            InTransit(
+                each.stream, each.first, each.last, each.entries, is_declared=each.is_declared
+            )
+            for each in self.held_back
         ]
         # If a key never arrives, its messages are counted as unreadable instead.
         for stream, seqs in self._deferred.items():
             held += [InTransit(stream, first, last, ()) for first, last in seqs.ranges()]
-        return held + [
-            InTransit(stream, first, first, (first,), is_incomplete=True)
-            for (stream, first), chunks in self._chunks.items()
-            if self.matches(next(iter(chunks.values())).bundle.topics[0])
-        ]
+        for (stream, first), chunks in self._chunks.items():
+            bundle = next(iter(chunks.values())).bundle
+            if self.matches(bundle.topics[0]):
+                large = InTransit(stream, first, first, (first,), is_incomplete=True)
+                held.append(large._replace(is_declared=self._history.is_declared(bundle)))
+        return held
+
+    def is_due(self, bundle: Bundle, awaited_topics: Iterable[str], *, is_retry: bool) -> bool:
+        """History is skipped, so it needs no key."""
+        awaited = () if self._history.covers(bundle) else awaited_topics
+        return super().is_due(bundle, awaited, is_retry=is_retry)
 
     def release(self, is_wanted: Callable[[Parcel], bool]) -> None:
         """Pass on some held-back parcels now. The gap before them can still be filled."""
@@ -145,7 +157,7 @@ class Feed(OrderedSubscription):
         bundle = stored.bundle
         chunks = self._chunks.pop(((bundle.origin, bundle.epoch), bundle.first), {}) if last else {}
         bundles = [chunks[index] for index in sorted(chunks)] or [stored]
-        parcel = self._make_parcel(bundles, messages, now)
+        parcel = None if self._history.skip(bundle) else self._make_parcel(bundles, messages, now)
         parcels: list[Any] = [] if parcel is None else [parcel]
         if self._is_fifo:
             late_count = self.late

@@ -27,17 +27,27 @@ from plumtree_quic.proto.keepers.ledger import Ledger, TopicIndex
 from plumtree_quic.store.contract import StoredBundle
 from plumtree_quic.store.outbox import OutboxContents, OutboxStore
 from plumtree_quic.store.overrides import warn_if_bypassed
+from plumtree_quic.wire.keepers import pack_declarations
 
 logger = logging.getLogger("plumtree_quic")
 
 # Loading looks at this many ranges at a time, so that it does not block the event loop.
 WINDOW_RANGES = 1_000
+# For each ledger. Otherwise, a series of short-lived processes would never forget any results.
+MAX_EXPECTED_STREAMS = 256
 _EMPTY = Intervals()
 
 
 @attrs.define(eq=False, repr=False)
 class Holdings:
-    """Call `restore` first, and `tick` every second. `wake` asks a group's replicas now."""
+    """Call `restore` first, and `tick` every second. `wake` asks a group's replicas now.
+
+    `max_age_s` is the age up to which this node accepts a bundle from a peer.
+
+    Attributes:
+        expected: streams that may be adopted, and until when a peer can supply their bundles.
+            Their results are kept that long, or such a bundle would look like new work.
+    """
 
     _driver: Driver
     _directory: Directory
@@ -46,6 +56,8 @@ class Holdings:
     own: OwnStreams
     _has_store: bool
     _wake: Callable[[KeptGroup], None]
+    _max_age_s: float
+    expected: dict[Process, float] = attrs.field(factory=dict)
     outbox: Outbox | None = None
     _arrivals: TopicIndex = attrs.field(factory=SeqSets)
     _timer: asyncio.TimerHandle | None = None
@@ -61,6 +73,10 @@ class Holdings:
         streams = [each for each in self.archive.streams() if self.archive.retained(each)]
         streams += [each for group in self._directory.groups for each in group.ledger.pending]
         self.own.restore(streams)
+        for group in self._directory.groups:
+            if group.ledger.shape.is_named:  # it goes on keeping the streams that it has adopted
+                newest = sorted(group.ledger.done, key=lambda each: -each[1])[:MAX_EXPECTED_STREAMS]
+                self.expected |= dict.fromkeys(newest, time.monotonic() + self._max_age_s)
 
     def open_outbox(self, store: OutboxStore, contents: OutboxContents, retention_s: float) -> None:
         """Index the store's outbox, and write to it from now on."""
@@ -79,7 +95,7 @@ class Holdings:
         outbox.adopted.delete_rows()
         rows = outbox.adopted.remaining(contents.rows)
         for origin, epoch in {(row.origin, row.epoch): None for row in rows if row.is_own}:
-            self.own.add((member_key(origin), epoch), origin)
+            self.add_own((member_key(origin), epoch), origin)
         outbox.restore(rows, contents.values)
         for group in self._directory.groups:
             for stream, seqs in group.ledger.pending.items():
@@ -96,6 +112,19 @@ class Holdings:
     def keeps(self, ledger: Ledger, stream: Process) -> bool:
         """Whether a ledger covers a stream."""
         return stream in self.own or (ledger.shape.is_named and self._has_store)
+
+    def add_own(self, stream: Process, origin: NodeId) -> None:
+        """Take over a stream of an earlier process or another instance."""
+        self.own.add(stream, origin)
+        self.expected[stream] = time.monotonic() + self._max_age_s
+
+    def declarations(self, topics: Sequence[str]) -> bytes:
+        """Tell replicas which of a new bundle's topics they can leave to this outbox."""
+        return pack_declarations(
+            (each.name, each.declaration.replicas, indexes)
+            for each in self._directory.declared.values()
+            if (indexes := bytes(i for i, topic in enumerate(topics) if each.topics.find(topic)))
+        )
 
     def _declared_for(self, stream: Process) -> list[DeclaredGroup]:
         is_own = stream in self.own
@@ -354,18 +383,21 @@ class Holdings:
         self.update_outbox()
         archive = self.archive
         archive.trim()
+        now = time.monotonic()
+        self.expected = {stream: until for stream, until in self.expected.items() if until > now}
         if (outbox := self.outbox) is None:
             return
         outbox.trim(archive.retained, self._is_pending)
         outbox.keys.refresh()
         for declared in self._directory.declared.values():
             for stream in [each for each in declared.seen if not outbox.held(each)]:
-                if not archive.retained(stream):
+                if not (stream in self.expected or archive.retained(stream)):
                     del declared.seen[stream]
                     declared.is_changed = True
         for group in self._directory.groups:
             for stream in [key for key, seqs in group.ledger.done.items() if seqs]:
-                group.ledger.compact(stream, (archive.retained(stream), outbox.held(stream)))
+                if stream not in self.expected:
+                    group.ledger.compact(stream, (archive.retained(stream), outbox.held(stream)))
 
     def close(self) -> None:
         """Stop the timers."""

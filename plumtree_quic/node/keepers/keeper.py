@@ -34,6 +34,7 @@ from plumtree_quic.node.keepers.own_streams import OwnStreams
 from plumtree_quic.node.keepers.saved_ledgers import SavedLedgers
 from plumtree_quic.node.rpc.requests import OutgoingRequest, Requests
 from plumtree_quic.node.supervisor import SupervisedTask
+from plumtree_quic.proto.broadcast.expiry import CLOCK_SKEW_S
 from plumtree_quic.proto.groups.forwarder import MAX_BACKLOG_AGE_S
 from plumtree_quic.proto.groups.sets import size_of
 from plumtree_quic.proto.keepers.directory import Advertisers, Candidate, Directory
@@ -46,6 +47,7 @@ from plumtree_quic.proto.keepers.kept_group import (
 )
 from plumtree_quic.proto.keepers.refusals import Refusals
 from plumtree_quic.store.contract import MessageStore
+from plumtree_quic.store.factory import max_message_age_s
 from plumtree_quic.store.outbox import OutboxContents, OutboxStore
 from plumtree_quic.wire.keepers import pack_offer, read_answer
 
@@ -95,6 +97,8 @@ class Keeper:
             own=self._own,
             has_store=store is not None,
             wake=self.wake,
+            # The limit allows for skew, and the publisher's clock can be ahead as well.
+            max_age_s=max_message_age_s(config, store) + 2 * CLOCK_SKEW_S,
         )
         self.work_admission = Admission(self._local_id, directory, self.holdings)
         self.failed_jobs = FailedJobs(directory, self.holdings, check_running, self.save_now)
@@ -120,6 +124,8 @@ class Keeper:
             is_short = store.retention_s < MIN_EXTENDED_RETENTION_S
             default_s = store.retention_s if is_short else MAX_BACKLOG_AGE_S
             self.holdings.open_outbox(store, contents, config.storage.work_retention or default_s)
+            if store.durable:
+                driver.publisher.declare_with(self.holdings.declarations)
         directory.link()
         # For example, these were published under another identity.
         self.holdings.remove_unkept("abandoned")
@@ -333,7 +339,7 @@ class Keeper:
         directory = self.directory
         self.holdings.tick()
         for group in directory.groups:
-            group.sweep(self._archive.available, now)
+            group.sweep(self._archive.available, now, self.holdings.expected)
         # By then, the replicas that hold old jobs are known.
         if now >= self._started_at + SWEEP_INTERVAL_S and self.holdings.is_loaded:
             for declared in directory.declared.values():

@@ -232,7 +232,7 @@ class Transfer:
         self._outbox.keys.adopt(stream, [row for row, _ in rows], self._sibling.values)
         is_own = any(row.is_own for row, _ in rows)
         if is_own:
-            holdings.own.add(stream, bundles[0].origin)
+            holdings.add_own(stream, bundles[0].origin)
             self._outbox.adopted.begin_copy(stream, [(row.first, row.last) for row, _ in rows])
         is_own |= stream in holdings.own
         ticket = 0

@@ -183,8 +183,11 @@ class Handover:
         unheld = set(self._unheld(backlog, peers))
         if self._awaits_rank_confirmation(peers):
             unheld.update(filter(self._assigner.would_own_without_rank, backlog.entries))
-        unkept = {stream for stream in backlog.streams if not self._is_kept(stream)}
-        entries = (each for each in backlog.entries if each.stream in unkept)
+        unkept = (state for stream, state in backlog.streams.items() if not self._is_kept(stream))
+        parcels = (each for state in unkept for each in state.parcels.snapshot())
+        entries = (
+            entry for each in parcels if not each.is_declared for entry in each.entries.values()
+        )
         count = sum(each in unheld or not self._has_other_owner(each) for each in entries)
         # Messages in transit also reach the staying replicas, unless those joined too late.
         return count + sum(
@@ -192,7 +195,7 @@ class Handover:
             for each in in_transit
             if not (staying and each.is_fetchable)
             and all(peer.has_missed(each.stream, each.first) for peer in staying)
-            and not self._is_kept(each.stream)
+            and not (each.is_declared or self._is_kept(each.stream))
             for seq in each.seqs
         )
 

@@ -52,7 +52,7 @@ class InTransit(NamedTuple):
 
     `seqs` has the sequence number of each, and `first` to `last` is the range of their bundles. An
     incomplete message has only its first number. `is_fetchable` means that they are a large message
-    that a joining replica fetches itself.
+    that a joining replica fetches itself. For `is_declared`, see `Parcel`.
     """
 
     stream: Process
@@ -61,6 +61,7 @@ class InTransit(NamedTuple):
     seqs: Iterable[int]
     is_incomplete: bool = False
     is_fetchable: bool = False
+    is_declared: bool = False
 
 
 class Arrivals(Protocol):

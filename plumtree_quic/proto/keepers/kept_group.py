@@ -18,7 +18,7 @@ The keeper talks to one replica at a time, its target, and follows these rules:
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from itertools import islice
 from math import inf
 
@@ -569,8 +569,16 @@ class KeptGroup:
             return True
         return self._visit is not None and self._visit.is_surveyed
 
-    def sweep(self, available: Callable[[Process], Intervals], now: float) -> None:
-        """Count the messages that have expired. Call this every second."""
+    def sweep(
+        self,
+        available: Callable[[Process], Intervals],
+        now: float,
+        expected: Container[Process] = (),
+    ) -> None:
+        """Count the messages that have expired. Call this every second.
+
+        It keeps the results of the `expected` streams, whose bundles a peer may still supply.
+        """
         ledger = self.ledger
         if now < self._sweep_at or not ledger.is_loaded:
             return
@@ -601,7 +609,8 @@ class KeptGroup:
                 unheld.add((stream, first))
             # `accepted_by` can ask about this node's messages after they have expired.
             is_needed = stream == newest_own or stream in self._pending_at
-            ledger.trim(stream, retained[stream].lowest, is_needed=is_needed)
+            if stream not in expected:
+                ledger.trim(stream, retained[stream].lowest, is_needed=is_needed)
         self._is_stuck = bool(unheld & self._unheld)
         self._missing = missing
         self._unheld = unheld

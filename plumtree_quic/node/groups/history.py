@@ -1,0 +1,105 @@
+"""Separates a durable group's new work from gossiped history (rule 11 in replica.py).
+
+Peers retain a job whether or not it is finished, and a new replica cannot tell. If the publisher
+has declared the group, its outbox can, so the replica leaves the job to the keepers. Any other job
+may have no keeper left, and runs even if that repeats it.
+"""
+
+from functools import lru_cache
+
+import attrs
+
+from plumtree_quic import wire
+from plumtree_quic.config.patterns import compile_patterns
+from plumtree_quic.driver.driver import Driver
+from plumtree_quic.errors import WireError
+from plumtree_quic.ids import MemberKey, NodeId
+from plumtree_quic.messages.groups import Positions, Process
+from plumtree_quic.messages.signed import Bundle
+from plumtree_quic.node.pubsub.encryption import Matches
+from plumtree_quic.proto.groups.backlog import Backlog
+from plumtree_quic.proto.groups.barriers import BARRIER_TIMEOUT_S
+from plumtree_quic.security.cert_cache import CLOCK_SKEW_MS
+from plumtree_quic.wire.keepers import read_declarations
+
+
+@attrs.define(eq=False, repr=False)
+class History:
+    """For a replica that started at `started_ms`. `matches` tells the group's topics from others.
+
+    Attributes:
+        skipped: each publisher's last job that was left to the keepers, and that its new jobs must
+            not overtake.
+    """
+
+    _driver: Driver
+    _group: str
+    _matches: Matches
+    _is_durable: bool
+    _started_ms: int
+    skipped: dict[MemberKey, tuple[Process, int]] = attrs.field(factory=dict)
+    _returned_at: dict[MemberKey, float] = attrs.field(factory=dict)
+    _known: set[Process] = attrs.field(factory=set)
+
+    def scan(self, now_ms: int) -> None:
+        """Remember the members' processes, which restarts replace. Call this periodically."""
+        if now_ms <= self._started_ms + CLOCK_SKEW_MS:
+            self._known.update((each.key, each.epoch) for each in self._driver.members)
+
+    def is_declared(self, bundle: Bundle) -> bool:
+        """Whether an outbox on disk keeps all of a bundle's jobs for this replica's identity."""
+        if not (self._is_durable and (declarations := wire.declarations_of(bundle))):
+            return False
+        declared = _declared_topics(declarations, self._group, self._driver.node_id)
+        wanted = {index for index, topic in enumerate(bundle.topics) if self._matches(topic)}
+        return bool(wanted) and wanted <= declared
+
+    def covers(self, bundle: Bundle) -> bool:
+        """Whether a bundle has declared jobs that earlier replicas may have finished."""
+        if bundle.signed_at > self._started_ms + CLOCK_SKEW_MS:
+            return False
+        publisher = self._driver.members.get(bundle.origin)
+        if publisher is not None and publisher.is_live and publisher.epoch == bundle.epoch:
+            return False  # it tells the first replicas what is finished (rule 8)
+        # After a restart of all nodes, nobody knows the process, and its clock may have been ahead.
+        is_known = (bundle.origin, bundle.epoch) in self._known or (
+            publisher is not None and publisher.epoch <= bundle.epoch
+        )
+        if is_known and bundle.signed_at >= self._started_ms:
+            return False
+        return self.is_declared(bundle)
+
+    def skip(self, bundle: Bundle) -> bool:
+        """Return whether a bundle from gossip is left to the keepers, and note it if so."""
+        if not self.covers(bundle):
+            return False
+        position = ((bundle.origin, bundle.epoch), bundle.last)
+        self.skipped[bundle.origin] = max(position, self.skipped.get(bundle.origin, position))
+        return True
+
+    def barriers(self, backlog: Backlog, now: float) -> Positions:
+        """Stand in for a returning publisher's barriers, since its gossip can precede its call."""
+        positions = []
+        for origin, (stream, last) in list(self.skipped.items()):
+            publisher = self._driver.members.get(origin)
+            if publisher is None or not publisher.is_live:
+                continue
+            is_overdue = now > self._returned_at.setdefault(origin, now) + BARRIER_TIMEOUT_S
+            if is_overdue or backlog.has_received(stream, last):
+                del self.skipped[origin], self._returned_at[origin]
+            else:
+                positions.append((stream, last + 1))
+        return tuple(positions)
+
+
+@lru_cache(maxsize=256)
+def _declared_topics(declarations: bytes, group: str, replica: NodeId) -> frozenset[int]:
+    """Return the indexes of a bundle's topics that are declared for a replica."""
+    try:
+        rows = read_declarations(declarations)
+    except WireError:
+        return frozenset()  # so its jobs run
+    for name, replicas, indexes in rows:
+        if name == group and compile_patterns(replicas, "/").find(replica.identity.path):
+            return frozenset(indexes)
+    return frozenset()
