@@ -26,6 +26,7 @@ logger = logging.getLogger("plumtree_quic")
 UNREACHABLE_S = 10.0
 # The share of its time or space that a pending message may use. Also that of the outbox.
 WARNING_SHARE = 1 / 3
+_FORGET_GROUP = "forget_group, which deletes a group's pending and failed jobs"
 
 
 @attrs.define(eq=False, repr=False)
@@ -46,7 +47,8 @@ class KeeperHealth:
     problems: dict[str, str] = attrs.field(factory=dict)
     stalled_names: set[str] = attrs.field(factory=set)
     last_stats: list[KeptGroupStats] = attrs.field(factory=list)
-    _logged: set[tuple[str, str]] = attrs.field(factory=set)
+    # For each name and problem, the number of pending messages at which to log it again.
+    _next_logs: dict[tuple[str, str], int] = attrs.field(factory=dict)
     _unknown_since: dict[Candidate, float] = attrs.field(factory=dict)
 
     def update(self, now: float, *, has_published: bool, may_relay: bool) -> None:
@@ -74,7 +76,7 @@ class KeeperHealth:
         for handler, identity in sorted(directory.refused)[:MAX_LEDGERS]:
             found[handler.split(":")[1]][identity] = (
                 f"of {identity} is not kept: the limits are {MAX_LEDGERS_PER_IDENTITY} durable "
-                f"groups per identity and {MAX_LEDGERS} in total; remove some with forget_group"
+                f"groups per identity and {MAX_LEDGERS} in total; retire some with {_FORGET_GROUP}"
             )
         self.stalled_names = set(found)
         for name, declared in directory.declared.items():
@@ -83,14 +85,27 @@ class KeeperHealth:
         for name in self._corrupt_names:
             found[name][None] = (
                 "has a corrupt record in the outbox, so its work waits and new work is not kept; "
-                "declare it again with keep_for, or use forget_group"
+                f"declare it again with keep_for, or retire it with {_FORGET_GROUP}"
             )
-        current = {(name, each) for name in found for each in found[name].values()}
-        for name, problem in sorted(current - self._logged):
-            logger.warning("group %r %s", name, problem, extra={"event": "group.unserved"})
-        self._logged = current
-        self.problems = {name: "; the group ".join(found[name].values()) for name in found}
+        self._report({name: list(found[name].values()) for name in found})
         self.last_stats = self.group_stats()
+
+    def _report(self, found: dict[str, list[str]]) -> None:
+        """Set `problems`. Log each when it is new, and whenever its backlog has grown tenfold."""
+        problems = {}
+        next_logs = {}
+        for name in sorted(found):
+            pending = self._stats_of(name).pending
+            problems[name] = _with_count("; the group ".join(found[name]), pending)
+            for problem in found[name]:
+                next_log = self._next_logs.get((name, problem), 0)
+                if pending >= next_log:
+                    text = _with_count(problem, pending)
+                    logger.warning("group %r %s", name, text, extra={"event": "group.unserved"})
+                    next_log = max(100, 10 * pending)
+                next_logs[name, problem] = next_log
+        self.problems = problems
+        self._next_logs = next_logs
 
     def _identities(self) -> dict[str, set[NodeId]]:
         """Return the identities that use each group name."""
@@ -146,7 +161,7 @@ class KeeperHealth:
         if problems and group.replicas:
             problems[-1] += "; check the health of its replicas, or add more"
         elif problems:
-            problems[-1] += "; start a replica, or use forget_group if the group is retired"
+            problems[-1] += "; start a replica"
         if group.ledger.shape.is_named and self._store is not None and not may_relay:
             problems.append("names this node in keepers, but the policy does not allow it to relay")
         return "; it ".join(problems)
@@ -199,3 +214,9 @@ class KeeperHealth:
             oldest_s=round(max(ages_s, default=0.0), 3),
             is_declared=declared is not None or name in self._corrupt_names,
         )
+
+
+def _with_count(problem: str, pending: int) -> str:
+    """Insert the number of pending messages between a problem and its advice."""
+    cause, separator, advice = problem.partition("; ")
+    return f"{cause} ({pending:,} pending){separator}{advice}" if pending else problem

@@ -110,4 +110,26 @@ async def test_health_reasons_say_what_to_do():
         assert problems(web).endswith("check the health of its replicas, or add more")
         await shop.stop()
         await asyncio.sleep(5)
-        assert "start a replica, or use forget_group" in problems(web)
+        assert problems(web).endswith("; start a replica")
+
+
+@pytest.mark.parametrize("had_replicas", [False, True])
+@virtual
+async def test_outage_warning_counts_the_jobs_and_repeats_only_as_they_multiply(
+    had_replicas, caplog
+):
+    async with cluster(1) as net:
+        shop = Shop(net)
+        web = await shop.open()
+        web.keep_for("g", topics="orders", replicas="/node/billing")
+        if had_replicas:
+            await shop.add(1)
+            await shop.stop()
+        for count in (3, 4, 94, 5):
+            await web.broadcast_many([b"0"] * count, "orders")
+            await asyncio.sleep(10)
+        first, second = logged(caplog, "group.unserved")
+        assert "outbox (3 pending); start " in first
+        assert "(101 pending)" in second
+        assert "(106 pending)" in problems(web)
+        assert "forget" not in first + problems(web)
