@@ -95,7 +95,7 @@ class Seeds:
             link_count=link_count,
             is_first_sync_pending=driver.member_sync.is_pending,
             is_fetching_members=link_count > 0 and not driver.core.is_synced,
-            last_error=dialer.last_seed_error,
+            last_error=dialer.seed_rejection() or dialer.last_seed_error,
             others=others,
             is_only_seed=is_only_seed,
             are_resolved={*dialer.seed_addresses, *dialer.seed_errors}.issuperset(seeds),

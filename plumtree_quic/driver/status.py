@@ -170,7 +170,8 @@ class DriverStatus:
         reasons = []
         seeds = set(driver.dialer.seeds) - driver.dialer.self_seeds
         if seeds and not driver.core.seeds.count_reached(seeds):
-            suffix = _last_error_suffix(driver.dialer.last_seed_error)
+            error = driver.dialer.seed_rejection() or driver.dialer.last_seed_error
+            suffix = _last_error_suffix(error)
             reasons.append(
                 f"no seed has accepted this node: {', '.join(sorted(seeds)[:5])}{suffix}"
             )
@@ -192,6 +193,7 @@ class DriverStatus:
         return DriverSnapshot(
             links=self.live_link_count(),
             dial_error=str(dialer.dial_error() or ""),
+            rejection=str(dialer.rejection() or ""),
             alive=core.table.alive_count() - 1,
             dead=core.table.known_count() - core.table.alive_count(),
             lagging=tuple(

@@ -54,6 +54,15 @@ _REASON_BY_CLOSE_CODE = {
 # handshakes that the peer rejected; all the others count rejections by this node.
 REJECTION_REASONS = (*(step.label for step in Step), *_REASON_BY_CLOSE_CODE.values(), "by_peer")
 _ALERT_NAMES = {number: name.lower() for name, number in vars(Alert).items() if name.isupper()}
+_ALERT_ADVICE = {
+    Alert.CERTIFICATE_REVOKED: (
+        "this node's certificate is revoked or denied there, or that node lacks a current CRL; "
+        "its log says which"
+    ),
+    Alert.CERTIFICATE_EXPIRED: "renew this node's certificate, or correct the clocks",
+    Alert.ACCESS_DENIED: "check that its policy lets this node join; its log has the reason",
+}
+_DEFAULT_ALERT_ADVICE = "compare the two certificates with `plumtree-quic certs inspect`"
 
 
 @attrs.define(eq=False, repr=False)
@@ -160,7 +169,7 @@ class Rejections:
             return IdentityError(
                 f"{address} rejected this node with TLS alert {link.alert} "
                 f"({_ALERT_NAMES.get(link.alert, 'unknown')}); "
-                "compare the two certificates with `plumtree-quic certs inspect`"
+                f"{_ALERT_ADVICE.get(link.alert, _DEFAULT_ALERT_ADVICE)}"
             )
         match link.close_code:
             case CloseCode.WRONG_CLUSTER:

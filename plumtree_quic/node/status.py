@@ -28,6 +28,7 @@ from plumtree_quic.observe.health import (
     NodeSnapshot,
     evaluate_health,
     expires_soon,
+    isolation_cause,
 )
 from plumtree_quic.observe.losses import Loss, LossWatch
 from plumtree_quic.observe.partition import Partition, PartitionDetector
@@ -314,7 +315,9 @@ class NodeStatus:
             for node in self._members_in_state(MemberState.DEAD)
             if node.name not in crashed and node not in self._replacements.replaced
         ]
-        if failed:
+        if failed and (cause := isolation_cause(self._snapshot(is_draining=False))):
+            reasons.append(f"all other members are unreachable: {cause}")
+        elif failed:
             utc_now = datetime.datetime.now(datetime.UTC)
             since = f" {partition.format_since(utc_now)}" if partition is not None else ""
             reasons.append(

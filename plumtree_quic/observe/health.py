@@ -75,6 +75,7 @@ class DriverSnapshot:
     Attributes:
         links: the number of links to live members.
         dial_error: why the last dial to an unconnected live member failed.
+        rejection: why the last handshake with a reachable node failed.
         alive, dead: the numbers of other members in these states.
         lagging: the members that are so slow that `broadcast` no longer waits for them.
         incompatible: the members that run release 0.1.0 and cannot parse this node's ID.
@@ -94,6 +95,7 @@ class DriverSnapshot:
 
     links: int = 0
     dial_error: str = ""
+    rejection: str = ""
     alive: int = 0
     dead: int = 0
     lagging: tuple[NodeId, ...] = ()
@@ -220,6 +222,17 @@ def _unhealthy(reason: str) -> _Finding:
     return _UNHEALTHY, reason
 
 
+def isolation_cause(snapshot: NodeSnapshot) -> str:
+    """Return why a node without links cannot connect, or "" if the network may be at fault."""
+    if snapshot.revocation_reason:
+        return "this node's certificate is revoked or denied"
+    if snapshot.utc_now > snapshot.not_after:
+        return "this node's certificate has expired"
+    if snapshot.ca_error:
+        return "this node's certificate no longer chains to a trusted CA"
+    return snapshot.rejection
+
+
 def _connectivity(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
     """Report missing links. A cluster's first node is healthy alone, unless a seed rejected it."""
     alive = snapshot.alive - len(snapshot.incompatible)
@@ -228,10 +241,11 @@ def _connectivity(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Fin
     if links == 0 and alive + snapshot.dead > snapshot.replaced:
         others = "1 other member is alive" if alive == 1 else f"{alive} other members are alive"
         detail = others if alive else "this node had peers earlier"
-        yield _unhealthy(
-            f"no links, although {detail}: check UDP connectivity to the other members, and test "
-            f"this node's certificate with `plumtree-quic connect`{last_error}"
+        advice = isolation_cause(snapshot) or (
+            "check UDP connectivity to the other members, and test this node's certificate with "
+            f"`plumtree-quic connect`{last_error}"
         )
+        yield _unhealthy(f"no links, although {detail}: {advice}")
     elif links < min(limits.min_peers_degraded, alive - snapshot.connecting):
         yield _degraded(
             f"connected to only {links} of {alive} other members, and min_peers_degraded is "

@@ -9,7 +9,7 @@ and a service whose members are all working would have no endpoints left.
 from collections.abc import Iterator
 
 from plumtree_quic import structs
-from plumtree_quic.observe.health import NodeSnapshot
+from plumtree_quic.observe.health import NodeSnapshot, isolation_cause
 from plumtree_quic.security.pki.identity import is_not_yet_valid
 
 # How long a node with no links stays unready. At startup, allow time for a group of nodes to start.
@@ -55,10 +55,11 @@ def _connectivity(snapshot: NodeSnapshot) -> Iterator[str]:
         yield f"isolated: none of {snapshot.seeds} seeds accepts this node (last: {reason})"
     elif snapshot.was_linked:
         if snapshot.known_members and RECONNECT_GRACE_S <= snapshot.isolated_s < ISOLATED_UNREADY_S:
-            yield (
-                f"all {snapshot.known_members} other members are unreachable; this node becomes "
-                f"ready again after {ISOLATED_UNREADY_S:.0f} s alone, since it may be the last one"
+            detail = isolation_cause(snapshot) or (
+                f"this node becomes ready again after {ISOLATED_UNREADY_S:.0f} s alone, since it "
+                "may be the last one"
             )
+            yield f"all {snapshot.known_members} other members are unreachable; {detail}"
     elif expects_peers and snapshot.isolated_s < STARTUP_UNREADY_S:
         yield (
             "no other member has responded yet; this node becomes ready "

@@ -40,6 +40,21 @@ def test_node_without_problems_is_healthy_with_no_reasons():
     assert health_with() == attrs.evolve(health_with(), status=HEALTHY, reasons=())
 
 
+@pytest.mark.parametrize(
+    ("changes", "cause"),
+    [
+        ({"revocation_reason": "why"}, "is revoked or denied"),
+        ({"not_after": NOW - days(1)}, "has expired"),
+        ({"ca_error": "why"}, "a trusted CA"),
+        ({"rejection": "TLS alert 49"}, "TLS alert 49"),
+    ],
+)
+def test_rejected_node_does_not_blame_the_network(changes, cause):
+    reasons = health_with(links=0, alive=0, dead=4, **changes).reasons
+    assert reasons[0].endswith(cause)
+    assert "UDP" not in " ".join(reasons)
+
+
 def test_lone_first_node_is_healthy():
     assert health_with(links=0, alive=0, seeds=2).status is HEALTHY
 
