@@ -257,6 +257,8 @@ def _metric_row(name: str, family: Metric) -> tuple[str, ...]:
 def _label_values(name: str, label: str) -> str:
     if label in ("group", "map"):
         return "its name"
+    if name == "plumtree_outbox_info":
+        return "the ID in the file `outbox-id`" if label == "outbox" else "`open`, `empty`"
     if label == "handler":
         return "its name, or `(other)`"
     if label == "subscriber":

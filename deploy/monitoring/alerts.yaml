@@ -179,6 +179,40 @@ groups:
           description: >-
             Fix the cause, then run `plumtree-quic failed {{ $labels.group }} --retry --all` on that
             node.
+      # The jobs that depend on a node, labeled with its outbox if that has an ID. Live replicas
+      # hold the recent jobs, and all those of a node without an outbox, so these do not count.
+      - record: plumtree:waiting_jobs
+        expr: >-
+          (
+            (plumtree_kept_group_pending + plumtree_kept_group_failed or plumtree_kept_group_pending) > 0
+            unless (plumtree_kept_group_replicas > 0 and plumtree_kept_group_oldest_seconds < 10
+            unless plumtree_kept_group_failed > 0)
+            unless (plumtree_kept_group_replicas > 0 unless on (job, instance) plumtree_outbox_max_messages > 0)
+          )
+          * on (job, instance) group_left (outbox) (
+            topk by (job, instance) (1, plumtree_outbox_info{state="open"})
+            or on (job, instance) group by (job, instance) (plumtree_kept_group_pending)
+          )
+      # The same series, but each ends with a 0 if some node still accounts for its outbox. One
+      # that ends otherwise has disappeared. A starting node has yet to count its jobs.
+      - record: plumtree:waiting_jobs:accounted
+        expr: >-
+          plumtree:waiting_jobs
+          or 0 * (
+            last_over_time(plumtree:waiting_jobs:accounted[7d]) > 0
+            and on (job, outbox) (plumtree_outbox_info unless on (job, instance) plumtree_uptime_seconds < 5)
+            or last_over_time(plumtree:waiting_jobs:accounted{outbox=""}[7d]) > 0
+            and on (job, instance) (plumtree_members unless on (job, instance) plumtree_uptime_seconds < 5)
+          )
+      # Wait long enough for a volume to move to another host.
+      - alert: PlumtreePublisherMissing
+        expr: last_over_time(plumtree:waiting_jobs:accounted[7d]) > 0 unless plumtree:waiting_jobs
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          runbook: docs/monitoring.md#plumtreepublishermissing
+          summary: "{{ $labels.instance }} is gone, with unfinished jobs for group {{ $labels.group }}: {{ $value }}"
+          description: "Start a node on its state directory. Do not delete its volume."
       - alert: PlumtreeHandlerFailing
         expr: >-
           sum by (job, handler) (plumtree:handler_failed:increase5m{reason!="unanswered"})

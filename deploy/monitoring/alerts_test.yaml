@@ -981,3 +981,199 @@ tests:
       - eval_time: 10m
         alertname: PlumtreeSplit
         exp_alerts: []
+
+  - name: a missing publisher keeps firing, although its address now has another disk
+    interval: 1m
+    input_series:
+      - series: 'plumtree_kept_group_pending{job="c", instance="a", group="billing"}'
+        values: "101x2 stale 0x20"
+      - series: 'plumtree_members{job="c", instance="a"}'
+        values: "1x2 stale 1x20"
+      - series: 'plumtree_outbox_info{job="c", instance="a", outbox="disk1", state="open"}'
+        values: "1x2 stale"
+      - series: 'plumtree_outbox_info{job="c", instance="a", outbox="disk2", state="open"}'
+        values: "_x4 1x20"
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: PlumtreePublisherMissing
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: PlumtreePublisherMissing
+        exp_alerts:
+          - exp_labels: {severity: critical, job: c, instance: a, group: billing, outbox: disk1}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreepublishermissing
+              summary: "a is gone, with unfinished jobs for group billing: 101"
+              description: "Start a node on its state directory. Do not delete its volume."
+      - eval_time: 70m
+        alertname: PlumtreePublisherMissing
+        exp_alerts:
+          - exp_labels: {severity: critical, job: c, instance: a, group: billing, outbox: disk1}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreepublishermissing
+              summary: "a is gone, with unfinished jobs for group billing: 101"
+              description: "Start a node on its state directory. Do not delete its volume."
+
+  - name: a publisher returns with its backlog and new labels, and only its last name fires
+    interval: 1m
+    input_series:
+      - series: 'plumtree_kept_group_pending{job="c", instance="a", group="billing"}'
+        values: "101x2 stale"
+      - series: 'plumtree_kept_group_replicas{job="c", instance="a", group="billing"}'
+        values: "0x2 stale"
+      - series: 'plumtree_outbox_info{job="c", instance="a", outbox="disk1", state="open"}'
+        values: "1x2 stale"
+      - series: 'plumtree_kept_group_pending{job="c", instance="b", group="billing"}'
+        values: "_x6 70x10 stale"
+      - series: 'plumtree_outbox_info{job="c", instance="b", outbox="disk1", state="open"}'
+        values: "_x6 1x10 stale"
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: PlumtreePublisherMissing
+        exp_alerts: []
+      - eval_time: 16m
+        alertname: PlumtreePublisherMissing
+        exp_alerts: []
+      - eval_time: 23m
+        alertname: PlumtreePublisherMissing
+        exp_alerts:
+          - exp_labels: {severity: critical, job: c, instance: b, group: billing, outbox: disk1}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreepublishermissing
+              summary: "b is gone, with unfinished jobs for group billing: 70"
+              description: "Start a node on its state directory. Do not delete its volume."
+
+  - name: a sibling clears the alert only by adopting the work, and for good
+    interval: 1m
+    input_series:
+      - series: 'plumtree_kept_group_pending{job="c", instance="a", group="billing"}'
+        values: "101x2 stale"
+      - series: 'plumtree_kept_group_replicas{job="c", instance="a", group="billing"}'
+        values: "0x2 stale"
+      - series: 'plumtree_outbox_info{job="c", instance="a", outbox="disk1", state="open"}'
+        values: "1x2 stale"
+      - series: 'plumtree_outbox_info{job="c", instance="b", outbox="disk2", state="open"}'
+        values: "1x12 stale"
+      - series: 'plumtree_outbox_info{job="c", instance="b", outbox="disk1", state="empty"}'
+        values: "_x10 1x2 stale"
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: PlumtreePublisherMissing
+        exp_alerts:
+          - exp_labels: {severity: critical, job: c, instance: a, group: billing, outbox: disk1}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreepublishermissing
+              summary: "a is gone, with unfinished jobs for group billing: 101"
+              description: "Start a node on its state directory. Do not delete its volume."
+      - eval_time: 10m
+        alertname: PlumtreePublisherMissing
+        exp_alerts: []
+      - eval_time: 25m
+        alertname: PlumtreePublisherMissing
+        exp_alerts: []
+
+  - name: a publisher that crashes again while starting does not clear the alert
+    interval: 1m
+    input_series:
+      - series: 'plumtree_kept_group_pending{job="c", instance="a", group="billing"}'
+        values: "101x2 stale"
+      - series: 'plumtree_kept_group_replicas{job="c", instance="a", group="billing"}'
+        values: "0x2 stale"
+      - series: 'plumtree_outbox_info{job="c", instance="a", outbox="disk1", state="open"}'
+        values: "1x2 stale"
+      - series: 'plumtree_outbox_info{job="c", instance="b", outbox="disk1", state="open"}'
+        values: "_x5 1 stale"
+      - series: 'plumtree_uptime_seconds{job="c", instance="b"}'
+        values: "_x5 1 stale"
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: PlumtreePublisherMissing
+        exp_alerts:
+          - exp_labels: {severity: critical, job: c, instance: a, group: billing, outbox: disk1}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreepublishermissing
+              summary: "a is gone, with unfinished jobs for group billing: 101"
+              description: "Start a node on its state directory. Do not delete its volume."
+
+  - name: a publisher without an outbox ID is recognized by its instance label
+    interval: 1m
+    input_series:
+      - series: 'plumtree_kept_group_pending{job="c", instance="a", group="billing"}'
+        values: "101x2 stale _x6 0 stale"
+      - series: 'plumtree_members{job="c", instance="a"}'
+        values: "1x2 stale _x6 1 stale"
+      - series: 'plumtree_members{job="c", instance="b"}'
+        values: "1x20"
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: PlumtreePublisherMissing
+        exp_alerts:
+          - exp_labels: {severity: critical, job: c, instance: a, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreepublishermissing
+              summary: "a is gone, with unfinished jobs for group billing: 101"
+              description: "Start a node on its state directory. Do not delete its volume."
+      - eval_time: 10m
+        alertname: PlumtreePublisherMissing
+        exp_alerts: []
+      - eval_time: 20m
+        alertname: PlumtreePublisherMissing
+        exp_alerts: []
+
+  - name: a backlog and failed jobs count as left behind, but finished and recent jobs do not
+    interval: 1m
+    input_series:
+      - series: 'plumtree_kept_group_pending{job="c", instance="backlog", group="billing"}'
+        values: "50x2 stale"
+      - series: 'plumtree_kept_group_failed{job="c", instance="backlog", group="billing"}'
+        values: "0x2 stale"
+      - series: 'plumtree_kept_group_replicas{job="c", instance="backlog", group="billing"}'
+        values: "2x2 stale"
+      - series: 'plumtree_kept_group_oldest_seconds{job="c", instance="backlog", group="billing"}'
+        values: "60x2 stale"
+      - series: 'plumtree_outbox_max_messages{job="c", instance="backlog"}'
+        values: "1000x2 stale"
+      - series: 'plumtree_kept_group_pending{job="c", instance="failed", group="billing"}'
+        values: "0x2 stale"
+      - series: 'plumtree_kept_group_failed{job="c", instance="failed", group="billing"}'
+        values: "3x2 stale"
+      - series: 'plumtree_kept_group_replicas{job="c", instance="failed", group="billing"}'
+        values: "2x2 stale"
+      - series: 'plumtree_kept_group_oldest_seconds{job="c", instance="failed", group="billing"}'
+        values: "5x2 stale"
+      - series: 'plumtree_outbox_max_messages{job="c", instance="failed"}'
+        values: "1000x2 stale"
+      - series: 'plumtree_kept_group_pending{job="c", instance="recent", group="billing"}'
+        values: "4x2 stale"
+      - series: 'plumtree_kept_group_failed{job="c", instance="recent", group="billing"}'
+        values: "0x2 stale"
+      - series: 'plumtree_kept_group_replicas{job="c", instance="recent", group="billing"}'
+        values: "2x2 stale"
+      - series: 'plumtree_kept_group_oldest_seconds{job="c", instance="recent", group="billing"}'
+        values: "1x2 stale"
+      - series: 'plumtree_outbox_max_messages{job="c", instance="recent"}'
+        values: "1000x2 stale"
+      - series: 'plumtree_kept_group_pending{job="c", instance="diskless", group="billing"}'
+        values: "50x2 stale"
+      - series: 'plumtree_kept_group_replicas{job="c", instance="diskless", group="billing"}'
+        values: "2x2 stale"
+      - series: 'plumtree_kept_group_oldest_seconds{job="c", instance="diskless", group="billing"}'
+        values: "60x2 stale"
+      - series: 'plumtree_kept_group_pending{job="c", instance="finished", group="billing"}'
+        values: "9 9 0 stale"
+      - series: 'plumtree_outbox_info{job="c", instance="finished", outbox="disk1", state="open"}'
+        values: "1x2 stale"
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: PlumtreePublisherMissing
+        exp_alerts:
+          - exp_labels: {severity: critical, job: c, instance: backlog, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreepublishermissing
+              summary: "backlog is gone, with unfinished jobs for group billing: 50"
+              description: "Start a node on its state directory. Do not delete its volume."
+          - exp_labels: {severity: critical, job: c, instance: failed, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreepublishermissing
+              summary: "failed is gone, with unfinished jobs for group billing: 3"
+              description: "Start a node on its state directory. Do not delete its volume."

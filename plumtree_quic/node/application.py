@@ -55,6 +55,11 @@ class ApplicationStatus:
         keeper = self._lifecycle.running().discovery.keeper
         return [] if keeper is None else keeper.health.last_stats
 
+    def outboxes(self) -> dict[str, str]:
+        """See `Siblings.outboxes`. Thread-safe, and a few seconds old."""
+        adoption = self._lifecycle.running().discovery.adoption
+        return {} if adoption is None else adoption.outboxes
+
     def maps(self) -> list[MapStats]:
         """Return the state of the shared maps."""
         return self._lifecycle.maps.stats()

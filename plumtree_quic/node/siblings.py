@@ -5,12 +5,16 @@ empty outbox. This marker names its identity and cluster. keepers/adoption.py mo
 
 An adopter holds a directory's `adoption.lock` for as long as it holds its `lock`. That tells a
 starting instance to wait, rather than to take another directory; see `StateDir.acquire`.
+
+The file `outbox-id` holds a random ID, by which monitoring recognizes a directory after its node
+has changed its name or address.
 """
 
 import contextlib
 import fcntl
 import json
 import os
+import re
 from pathlib import Path
 
 import attrs
@@ -28,6 +32,8 @@ from plumtree_quic.node.state_dir import (
 )
 
 MAX_MARKER_BYTES = 4 << 10
+ID_FILE = "outbox-id"
+_ID = re.compile(rb"[0-9a-f]{16}")
 
 
 @structs.frozen
@@ -43,7 +49,11 @@ class Siblings:
         return {"identity": str(self._node_id.identity), "cluster": self._cluster}
 
     def mark(self) -> None:
-        """Mark this instance's directory. Raises ConfigError."""
+        """Mark this instance's directory, and give it an ID. Raises ConfigError."""
+        # Only monitoring needs the ID, so a full disk must not prevent the start.
+        with contextlib.suppress(OSError):
+            if not _read_id(self._own):
+                write_atomically(self._own / ID_FILE, os.urandom(8).hex().encode())
         if not self._node_id.instance:
             self.unmark()  # it takes no lock, so it would seem to have stopped
             return
@@ -73,6 +83,17 @@ class Siblings:
         directories = instance_directories(self._root)
         return [each for each in directories if each != self._own and self._is_unused(each)]
 
+    def outboxes(self) -> dict[str, str]:
+        """Map this directory's ID to "open", and those of stopped ones without work to "empty"."""
+        states = {
+            _read_id(each): "empty"
+            for each in instance_directories(self._root)
+            if not os.path.lexists(each / MARKER_FILE)
+        }
+        states[_read_id(self._own)] = "open"
+        states.pop("", None)
+        return states
+
     def _is_unused(self, directory: Path) -> bool:
         claim = Claim(directory)
         try:
@@ -91,6 +112,15 @@ class Siblings:
             return claim.acquire() and self._is_ours(claim.directory)
         except FileNotFoundError:
             return False  # another instance has adopted it
+
+
+def _read_id(directory: Path) -> str:
+    """Return a directory's ID, or "" if it is missing or corrupt."""
+    try:
+        content = read_file(directory / ID_FILE, MAX_MARKER_BYTES)
+    except OSError:
+        return ""
+    return content.decode() if _ID.fullmatch(content) else ""
 
 
 def unmark(directory: Path) -> None:

@@ -69,6 +69,7 @@ class Adoption:
 
     Attributes:
         issues: for `Node.health`, which other threads may call.
+        outboxes: the last result of `Siblings.outboxes`, for the metrics.
     """
 
     _state: NodeState
@@ -77,6 +78,7 @@ class Adoption:
     _discovery: Discovery
     _start_keeper: Callable[[], Keeper]
     issues: tuple[CallbackIssue, ...] = ()
+    outboxes: dict[str, str] = attrs.field(factory=dict)
     _orphans: dict[Path, _Orphan] = attrs.field(factory=dict)
     _open_files: tuple[Path, ...] = ()
 
@@ -104,6 +106,7 @@ class Adoption:
 
     async def _run(self) -> None:
         while True:
+            self.outboxes = await in_thread(self._siblings.outboxes, "adoption")
             await asyncio.sleep(SCAN_INTERVAL_S)
             directories = await in_thread(self._siblings.unused, "adoption")
             new_due_at = time.monotonic() + ADOPTION_DELAY_S
