@@ -173,14 +173,14 @@ def panels():
 
 
 def source_of(expression):
-    return re.search(r"increase\((\w+)", expression)[1]
+    return re.search(r"plumtree_\w+", expression)[0]
 
 
 def expressions():
     recorded = recording_rules()
     yield from recorded.items()
     for name, expression in alerts().items():
-        # Check the labels of a recorded series against the counter that it comes from.
+        # Check the labels of a recorded series against the metric that it comes from.
         yield name, re.sub(r"plumtree:[\w:]+", lambda m: source_of(recorded[m[0]]), expression)
     for title, shown in panels().items():
         yield from ((title, each) for each in shown)
@@ -245,7 +245,7 @@ def test_promtool_accepts_every_dashboard_query(tmp_path):
 @pytest.mark.slow
 def test_promtool_accepts_the_documented_scrape_configs(tmp_path):
     blocks = re.findall(r"```yaml\n(.*?)```", PAGE, re.DOTALL)
-    assert len(blocks) == 2
+    assert len(blocks) == 1
     shutil.copy(ALERTS, tmp_path)
     for number, block in enumerate(blocks):
         path = tmp_path / f"prometheus-{number}.yml"

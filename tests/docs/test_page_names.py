@@ -30,6 +30,7 @@ OPERATOR_PAGES = (
     "troubleshooting.md",
     "embedding.md",
     "securing.md",
+    "production.md",
     "running-workers.md",
 )
 CODE = re.compile(r"`([^`\n]+)`")

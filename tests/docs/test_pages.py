@@ -22,6 +22,8 @@ def pages_to_run():
     for page in PAGES:
         if page.name == "service.md" and shutil.which("prometheus"):
             continue  # test_service_page.py runs the whole page
+        if page.name == "production.md":
+            continue  # test_production_page.py gives it consecutive ports
         marks = [pytest.mark.slow] if page.name in SLOW_PAGES else []
         yield pytest.param(page, marks=marks, id=page_id(page))
 

@@ -168,11 +168,14 @@ class _Terminal:
 
 
 class PageRunner:
-    """A context manager that runs blocks in `directory`, which must be the working directory."""
+    """A context manager that runs blocks in `directory`, which must be the working directory.
 
-    def __init__(self, directory):
+    `ports` maps ports of the page to their replacements, where any free port will not do.
+    """
+
+    def __init__(self, directory, ports=()):
         self._directory = directory
-        self._ports = {}
+        self._ports = dict(ports)
         self._terminals = {}
         self._terminal_count = 0
         self._globals = {"__name__": "__main__"}
