@@ -11,8 +11,13 @@ Charges arrive at a steady rate throughout three phases, each with random faults
    fewest, so some directories with charges have no process.
 3. The replicas return. The faults go on, but the number of workers stays.
 
-Every charge that got a 2xx response must then be billed. The seed determines the faults, but not
-what the processes are doing when one strikes.
+Every charge that got a 2xx response must then be billed.
+
+Finally, all processes stop gracefully with some charges pending, and fewer start in random order,
+several times. No charge may be lost or listed as failed, none that the web service had recorded as
+finished may be billed again, and no process may log a loss or a security warning.
+
+The seed determines the faults, but not what the processes are doing when one strikes.
 """
 
 import asyncio
@@ -26,6 +31,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
+from functools import partial
 from itertools import count
 from pathlib import Path
 
@@ -34,8 +40,11 @@ import attrs
 from plumtree_quic.cli.bench.cleanup import cancel_on_signals
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.node.instance import MAX_PORTS
+from plumtree_quic.observe.losses import LOSSES
 from plumtree_quic.security.certs import DevCa
-from tests.soak import cli
+from plumtree_quic.store.factory import STORE_FILE
+from plumtree_quic.store.sqlite import SqliteStore
+from tests.soak import cli, outboxes
 from tests.soak.cli import option
 from tests.soak.log_checker import Record
 
@@ -55,6 +64,13 @@ REQUEST_TIMEOUT_S = 30.0
 POLL_S = 0.2
 # On a busy machine, the faults fall behind their plan. A phase omits those that are this late.
 MAX_OVERRUN_S = 30.0
+# Before a restart, this many charges are billed, and as many are left pending.
+RESTART_CHARGES = 100
+# New replicas begin work after about 3 s, and a web worker adopts a directory after 10 s.
+GAPS_S = (0.0, 0.5, 4.0, 12.0)
+# Covers an adoption, and the time for which loss reports are throttled.
+UPTIME_S = 20.0
+ALARMS = ("security event:", *LOSSES.values())
 # Below the ephemeral ports, so that no other process takes the port of a member that is down.
 PORT_BLOCKS = [range(first, first + 2 * MAX_PORTS) for first in range(20_000, 30_000, 100)]
 
@@ -67,6 +83,8 @@ class Plan:
     interval_s: float = option(10.0, "mean seconds between faults")
     workers: int = option(5, "the most web workers")
     nodes: int = option(3, "billing replicas")
+    restarts: int = option(4, "graceful restarts of the whole cluster, at the end")
+    retention_s: float = option(90.0, "seconds that stores retain messages after those restarts")
     seed: int = option(1, "determines the faults and their timing")
     timeout_s: float = option(120.0, "seconds to wait for each expected event")
 
@@ -75,7 +93,9 @@ class Plan:
             raise ValueError(f"--workers must be between {MIN_WORKERS + 1} and {MAX_PORTS - 1}")
         if not 1 <= self.nodes <= MAX_PORTS:
             raise ValueError(f"--nodes must be between 1 and {MAX_PORTS}")
-        if min(self.charges, self.outage_s, self.margin_s, self.interval_s) <= 0:
+        if self.restarts < 0:
+            raise ValueError("--restarts must not be negative")
+        if min(self.charges, self.outage_s, self.margin_s, self.interval_s, self.retention_s) <= 0:
             raise ValueError("--charges and all times must be positive")
 
     @property
@@ -101,6 +121,10 @@ def free_ports():
     raise PlumtreeError(f"found no {2 * MAX_PORTS} consecutive free ports")
 
 
+def copy_files(source, target):
+    shutil.copytree(source, target, ignore=shutil.ignore_patterns("*.sock"), dirs_exist_ok=True)
+
+
 class Service:
     """The processes of the web service and of billing. Each leads its own process group."""
 
@@ -110,6 +134,7 @@ class Service:
         self.server = None
         self.worker_count = 0
         self.replicas = {}  # by address
+        self.overrides = {}  # settings of the processes that start from now on
         self._processes = []
         self._replica_numbers = count(1)
         addresses = [f"{HOST}:{port}" for port in free_ports()]
@@ -132,6 +157,7 @@ class Service:
             "preset": "lan",
             "seeds": ",".join(self._addresses),
         }
+        settings |= self.overrides
         environ = {key: each for key, each in os.environ.items() if "PLUMTREE_" not in key}
         environ |= {f"PLUMTREE_{key.upper()}": value for key, value in settings.items()}
         with (self.directory / f"{name}.log").open("ab") as log:
@@ -220,9 +246,9 @@ class Service:
             instance=f"pod-{next(self._replica_numbers)}",
         )
 
-    async def kill_replica(self, index):
+    async def stop_replica(self, index, number):
         address = list(self.replicas)[index % len(self.replicas)]
-        await self._stop(self.replicas.pop(address), signal.SIGKILL)
+        await self._stop(self.replicas.pop(address), number)
         self._unused_addresses.append(address)
 
     async def _stop(self, process, number):
@@ -236,6 +262,35 @@ class Service:
             await asyncio.wait_for(process.wait(), self.plan.timeout_s)
         except TimeoutError:
             raise PlumtreeError(f"process {process.pid} did not stop")
+
+    def add_replicas_to_seeds(self):
+        """Let the replicas form a cluster before the web service starts."""
+        self.overrides["seeds"] = ",".join([*self._addresses, *self.replicas])
+
+    def read_outboxes(self):
+        """Return the IDs of a stopped service's unfinished jobs, and how many of them failed."""
+        unfinished = set()
+        failed_count = 0
+        with tempfile.TemporaryDirectory() as copy:  # opening a store changes it
+            copy_files(self.directory / "state", copy)
+            for path in Path(copy).rglob(STORE_FILE):
+                store = SqliteStore(path)
+                store.open(decode=None, now_ms=0)
+                try:
+                    unfinished.update(map(str, outboxes.unfinished_jobs(store)))
+                    failed_count += outboxes.failed_count(store)
+                finally:
+                    store.close()
+        return unfinished, failed_count
+
+    def alarms(self):
+        """Return the log lines that report a loss or a security warning."""
+        return {
+            f"{log.name}: {line}"
+            for log in self.directory.glob("*.log")
+            for line in log.read_text().splitlines()
+            if " WARNING " in line and any(each in line for each in ALARMS)
+        }
 
     def check_running(self):
         for process in filter(None, (self.server, *self.replicas.values())):
@@ -259,6 +314,7 @@ class Scenario:
         self.report = report
         self.accepted = set()
         self.counts = Counter()
+        self.failures = []
         self._numbers = count()
         self._planned_s = 0.0
 
@@ -291,12 +347,13 @@ class Scenario:
             await self._charge()
 
     def billed(self):
-        """Return each call's charge, and whether it was marked as redelivered."""
-        *lines, _ = (self.service.directory / "billed").read_bytes().split(b"\n")
-        return [tuple(map(int, line.split())) for line in lines]
+        """Return each call's charge, whether it was marked as redelivered, and its message's ID."""
+        *lines, _ = (self.service.directory / "billed").read_text().split("\n")
+        calls = (line.split(maxsplit=2) for line in lines)
+        return [(int(number), mark == "1", message_id) for number, mark, message_id in calls]
 
     def unbilled(self):
-        return self.accepted - {number for number, _ in self.billed()}
+        return self.accepted - {number for number, _, _ in self.billed()}
 
     # --- the faults -------------------------------------------------------------------------------
 
@@ -318,7 +375,7 @@ class Scenario:
                 )
                 await service.start_server(worker_count)
             case "kill_replica":
-                await service.kill_replica(index)
+                await service.stop_replica(index, signal.SIGKILL)
                 await service.start_replica()
 
     async def _inject_faults(self, rng, duration_s, worker_counts):
@@ -333,6 +390,91 @@ class Scenario:
             await asyncio.sleep(started_at + due_s - time.monotonic())
             (fault,) = rng.choices(list(weights), list(weights.values()))
             await self._inject(fault, rng.randrange(1_000), rng.choice(worker_counts))
+
+    # --- restarts of the whole cluster ------------------------------------------------------------
+
+    async def _charge_batch(self):
+        due_times = iter([0.0] * RESTART_CHARGES)
+        async with asyncio.TaskGroup() as tasks:
+            for _ in range(CONNECTIONS):
+                tasks.create_task(self._send_charges(due_times))
+
+    async def _stop_cluster(self, rng, *, leaves_pending):
+        """The last charges arrive just before uvicorn stops, when some replicas are gone."""
+        service = self.service
+        for _ in range(rng.choice((0, 1, len(service.replicas), len(service.replicas)))):
+            await service.stop_replica(rng.randrange(1_000), signal.SIGTERM)
+        if leaves_pending:
+            await self._charge_batch()
+        await service.stop_server(signal.SIGTERM)
+        while service.replicas:
+            await service.stop_replica(rng.randrange(1_000), signal.SIGTERM)
+
+    async def _start_cluster(self, rng, *, is_web_last):
+        """Start the replicas and fewer web workers, and wait until everything is billed."""
+        plan = self.plan
+        service = self.service
+        max_replicas = max(2, plan.nodes - 1)
+        replica_count = max_replicas if is_web_last else rng.randint(1, max_replicas)
+        starts = [service.start_replica] * replica_count
+        starts.append(partial(service.start_server, rng.randrange(MIN_WORKERS, plan.workers)))
+        if not is_web_last:
+            rng.shuffle(starts)
+        for start in starts:
+            service.add_replicas_to_seeds()
+            await start()
+            await asyncio.sleep(GAPS_S[-1] if is_web_last else rng.choice(GAPS_S))
+        await self._charge_batch()
+        await self._wait_until_billed()
+        await asyncio.sleep(UPTIME_S)
+
+    async def _scale_up(self):
+        await self.service.resize(self.plan.workers)
+        await asyncio.sleep(GAPS_S[-1])  # until the new workers take requests
+        await self._charge_batch()
+        await self._wait_until_billed()
+
+    async def _run_restarts(self):
+        plan = self.plan
+        service = self.service
+        rng = random.Random(f"{plan.seed} restarts")
+        await self._scale_up()
+        await self._stop_cluster(rng, leaves_pending=True)
+        service.overrides = {
+            "storage__retention": str(plan.retention_s),
+            "message_cache_ttl": str(plan.retention_s / 3),
+        }
+        # Two brief stops, one that outlasts the caches, and one that outlasts the stores.
+        shares = [0.0, *rng.sample([0.0, 0.4, 1.1], 3)]
+        finished = set()
+        for index in range(plan.restarts):
+            calls = self.billed()
+            alarms = service.alarms()
+            unfinished, failed_count = service.read_outboxes()
+            finished |= {number for number, _, message_id in calls if message_id not in unfinished}
+            pending_count = len(self.unbilled())
+            down_s = plan.retention_s * shares[index % len(shares)]
+            self.report(
+                f"--- all down for {down_s:g} s: {len(finished)} finished, {pending_count} pending"
+            )
+            self.counts.update(cluster_restarts=1, pending_at_restarts=pending_count)
+            await asyncio.sleep(down_s)
+            # Replicas that are already at work are the most likely to take history for jobs.
+            await self._start_cluster(rng, is_web_last=index == 0)
+            if index % 2:  # directories that were adopted get a process again
+                await self._scale_up()
+            await self._stop_cluster(rng, leaves_pending=index + 1 < plan.restarts)
+            failures = self._check_restart(finished, len(calls), failed_count, alarms)
+            self.failures += [f"restart {index + 1}: {text}" for text in failures]
+
+    def _check_restart(self, finished, call_count, failed_count, alarms):
+        """Yield the failures since the previous stop, which the arguments describe."""
+        if repeated := finished & {number for number, _, _ in self.billed()[call_count:]}:
+            yield f"{len(repeated)} finished charges were billed again: {sorted(repeated)[:20]}"
+        _, listed_count = self.service.read_outboxes()
+        if listed_count > failed_count:
+            yield f"{listed_count - failed_count} charges are listed as failed"
+        yield from sorted(self.service.alarms() - alarms)
 
     # --- the run ----------------------------------------------------------------------------------
 
@@ -358,7 +500,7 @@ class Scenario:
         await self._phase("before the outage", plan.margin_s, any_count)
         await self._inject("resize", worker_count=plan.workers)
         while service.replicas:
-            await service.kill_replica(0)
+            await service.stop_replica(0, signal.SIGKILL)
         await self._phase("outage", plan.outage_s, any_count)
         await self._inject("restart_server", worker_count=MIN_WORKERS)
         self.counts["backlog"] = len(self.unbilled())
@@ -388,14 +530,16 @@ class Scenario:
         await self._wait_until_billed()
         await self._run_phases()
         await self._wait_until_billed()
+        if self.plan.restarts:
+            await self._run_restarts()
 
     def figures(self):
         calls = self.billed()
-        first_calls = Counter(number for number, is_redelivered in calls if not is_redelivered)
+        first_calls = Counter(number for number, is_redelivered, _ in calls if not is_redelivered)
         return {
             "accepted": len(self.accepted),
             "missing": len(self.unbilled()),
-            "repeated": len(calls) - len(dict(calls)),
+            "repeated": len(calls) - len({number for number, _, _ in calls}),
             "repeated_unmarked": first_calls.total() - len(first_calls),
             **self.counts,
         }
@@ -422,11 +566,11 @@ async def run(plan, report=lambda text: None, keep=None):
             record.failures += dict.fromkeys(map(str, errors.exceptions))
         finally:
             await service.close()
+        record.failures += scenario.failures
         record.failures += check_files(service.directory)
         record.figures |= scenario.figures()
         if keep is not None and record.failures:
-            ignored = shutil.ignore_patterns("*.sock")
-            shutil.copytree(service.directory, keep, ignore=ignored, dirs_exist_ok=True)
+            copy_files(service.directory, keep)
     return record
 
 

@@ -19,7 +19,8 @@ def main():
         @node.subscriber("charges", group="billing", durable=True, concurrency=8)
         async def bill(message):
             await asyncio.sleep(WORK_S)
-            billed.write(b"%s %d\n" % (message.payload.split()[-1], message.redelivered))
+            number = int(message.payload.split()[-1])
+            billed.write(f"{number} {message.redelivered:d} {message.id}\n".encode())
 
         node.run()
 

@@ -34,6 +34,7 @@ EXPIRED = (
     "tree_ids_lost",
     "tree_ids_missed",
     "tree_stale",
+    "bundles_expired",
     "order_late",
     "chunks_dropped_time",
     "chunks_dropped_past",
