@@ -82,7 +82,18 @@ class FailedJobs:
     ) -> None:
         if ranges:
             declared.finish(stream, ranges, ranges)
+            declared.unlogged.remove(stream, ranges)
             self._log(declared.name, stream, ranges, reason)
+
+    def log_given_up(self) -> None:
+        """Log the jobs that replicas have reported as failed. Their reports carry no reason."""
+        reason = (
+            "a replica gave them up (its log has the error, or else it exceeded a backlog limit)"
+        )
+        for declared in self._directory.declared.values():
+            for stream, seqs in declared.unlogged.items():
+                self._log(declared.name, stream, seqs.ranges(), reason)
+            declared.unlogged.clear()
 
     def _log(self, name: str, stream: Process, ranges: list[Range], reason: str) -> None:
         """Log each ID in full, so that a search finds it."""

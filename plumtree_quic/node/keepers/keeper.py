@@ -348,6 +348,7 @@ class Keeper:
         for group, courier in self._couriers.items():
             if group.ledger.declared is not None:
                 self.failed_jobs.fail_refused(group.ledger.declared, courier.refusals.take(now))
+        self.failed_jobs.log_given_up()
         self._inquiries.tick(now)
         if self._store is not None and self._store.failing:
             self._commit_outbox()  # which can make room on a full disk
@@ -361,6 +362,7 @@ class Keeper:
 
     def _save(self, *, is_last: bool = False) -> int:
         """Save the ledgers, and then delete the rows that they no longer need."""
+        self.failed_jobs.log_given_up()
         saved = self._saved
         written_before = saved.written_bytes
         self.holdings.update_outbox()

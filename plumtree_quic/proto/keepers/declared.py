@@ -27,6 +27,7 @@ class DeclaredGroup:
             retained messages have yet to be added again. Otherwise None.
         ledgers: those whose replicas may finish the work.
         touched: the messages whose state has changed. The outbox clears it.
+        unlogged: the jobs that have failed since the keeper last logged them.
         is_loaded, is_changed: as in `Ledger`.
         has_unsaved_failures: whether a crash would turn failed jobs into pending ones.
     """
@@ -38,6 +39,7 @@ class DeclaredGroup:
     failed: SeqSets[Process] = attrs.field(factory=SeqSets)
     ledgers: Sequence[Ledger] = ()
     touched: SeqSets[Process] = attrs.field(factory=SeqSets)
+    unlogged: SeqSets[Process] = attrs.field(factory=SeqSets)
     is_loaded: bool = False
     is_changed: bool = True
     has_unsaved_failures: bool = False
@@ -86,6 +88,7 @@ class DeclaredGroup:
                 dropped = ledger.dropped.inside(stream, self.seen.missing(stream, ranges))
                 self.pending.remove(stream, dropped)
                 self.failed.add(stream, dropped)
+                self.unlogged.add(stream, dropped)
                 ranges = ledger.done.missing(stream, ranges)
         self.pending.add(stream, self.failed.missing(stream, ranges))
 
@@ -128,6 +131,7 @@ class DeclaredGroup:
             return
         dropped = self.owed(stream, dropped)
         self.failed.add(stream, dropped)
+        self.unlogged.add(stream, dropped)
         self.has_unsaved_failures |= bool(dropped)
         self.pending.remove(stream, done)
         self._note_change(stream, done)

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from plumtree_quic import GiveUp
+from plumtree_quic import GiveUp, PlumtreeConfig
 from plumtree_quic.logs import MAX_LINES, JsonLines, Limit
 from plumtree_quic.testing import cluster
 from plumtree_quic.typed import typed
@@ -49,4 +49,21 @@ async def test_burst_of_failed_calls(caplog, cents, reason):
         ids = {str(job.id) for job in await web.failed("g")}
     assert len(ids) == MAX_LINES + 1
     assert ids <= logged_words(caplog, reason)
+    assert ids <= logged_words(caplog, "a replica gave them up")
     assert not logged_words(caplog, "s3cret")
+
+
+@virtual
+async def test_jobs_that_other_work_pushes_out_of_the_backlog(caplog):
+    async with cluster(1) as net:
+        shop = Shop(net, call_s=2.0, concurrency=1)
+        web = await shop.open()
+        web.keep_for("g", topics="orders", replicas="/node/billing")
+        await shop.add(1, node_options={"config": PlumtreeConfig.lan(group_max_messages=10)})
+        await shop.publish(3)
+        await shop.publish(30, node=net[0])
+        await asyncio.sleep(10)
+        ids = {str(job.id) for job in await web.failed("g")}
+    assert ids
+    assert ids <= logged_words(caplog, "group_max_messages")
+    assert caplog.text.count("gave up job") == len(ids)
