@@ -5,7 +5,7 @@ import contextlib
 
 import pytest
 
-from plumtree_quic import MemoryStore
+from plumtree_quic import GiveUp, MemoryStore
 from plumtree_quic.driver.clocks import wall_ms
 from plumtree_quic.node.keepers.keeper import Keeper
 from tests.rigs.durable import kept
@@ -154,6 +154,24 @@ async def test_last_replica_reports_no_loss_of_a_stopped_publishers_outbox(tmp_p
         await shop.add(1)
         await asyncio.sleep(3)
         assert_handled_once(shop)
+
+
+@virtual
+async def test_job_that_fails_while_its_publisher_is_down_is_listed_and_not_lost(tmp_path):
+    async with new_shop(tmp_path) as shop:
+
+        async def give_up(*_):
+            await stop(web)
+            await asyncio.sleep(1)
+            raise GiveUp
+
+        shop.before_call = give_up
+        web = await shop.start(1)
+        await shop.add(1)
+        await shop.publish(1, node=web, interval_s=10)
+        web = await shop.start(1)
+        await asyncio.sleep(3)
+        assert (len(await web.failed("g")), +shop.losses) == (1, {})
 
 
 @pytest.mark.parametrize(
