@@ -40,7 +40,7 @@ GROUPS = (
         "Latency is measured with the clocks of two machines, so it includes their skew. For a "
         "large message, it starts at the last chunk. The compression metrics count each chunk as a "
         "message.",
-        "message losses_ delays_ delivery_ compression_",
+        "message loss delays_ delivery_ compression_",
     ),
     (
         "Backpressure",
@@ -104,8 +104,10 @@ LOSS_SECTION = """\
 ## Loss counters
 
 These counters record messages that did not reach the application or one of its subscriptions. \
-Each is a key of `Node.stats()` and a `reason` of `plumtree_losses_total`. Increases are also \
-reported to `Delegate.on_loss`, `Node.events()` and the log (event `loss`). One message can count \
+Each is a key of `Node.stats()` and a `reason` of `plumtree_losses_total`. Increases that \
+[may affect a consumer](delivery.md#loss-alarms) also count in `plumtree_loss_alarms_total`, and \
+are reported to `Delegate.on_loss`, `Node.events()` and the log (event `loss`). \
+One message can count \
 more than once, and [some losses](delivery.md#when-messages-can-be-lost) cannot be counted.
 
 {table}
@@ -121,6 +123,8 @@ does not allow some of this node's peers to relay. Otherwise, look for \
 `signature.refused` in the log. In `Node.stats()`, `keys_bad_signature`, `keys_unsigned`, \
 `keys_untrusted`, `keys_revoked`, `keys_out_of_dates`, `keys_too_old` and `keys_too_new` break it \
 down, and `keys_unknown_key` counts messages that wait for a certificate.
+- A bundle that is only too old counts in `gate_refused` without an alarm or a security event, \
+unless its own publisher pushes it. If the node has missed it, see `bundles_expired`.
 - A message that a peer supplies but `gate_refused` counts is not also counted in `grafts_failed`, \
 unless it is forged.
 - The security log names the origin behind `messages_revoked`, `bundles_not_allowed` and \
@@ -263,7 +267,7 @@ def _label_values(name: str, label: str) -> str:
         return "its name, or `(other)`"
     if label == "subscriber":
         return "its function, `(clients)`, `(iterators)` or `(other)`"
-    if name == "plumtree_losses_total":
+    if name in ("plumtree_losses_total", "plumtree_loss_alarms_total"):
         return "a [loss counter](#loss-counters)"
     if name == "plumtree_delays_total":
         return "a [delay counter](#delay-counters)"

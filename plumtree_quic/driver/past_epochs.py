@@ -26,7 +26,8 @@ _JOINED_FORMAT = struct.Struct(">Q")
 _RECORD_FORMAT = struct.Struct(">16sQQ")  # origin, epoch, last sequence number
 
 
-def _with_outbox(store: object) -> OutboxStore | None:
+def with_outbox(store: object) -> OutboxStore | None:
+    """Return a store if it has an outbox, or None."""
     # A check against a protocol is too slow to repeat for every member.
     return store if isinstance(store, OutboxStore) else None
 
@@ -35,7 +36,7 @@ def _with_outbox(store: object) -> OutboxStore | None:
 class PastEpochs:
     """The latest past epoch of each origin, and the last message that this node saw in it."""
 
-    _store: OutboxStore | None = attrs.field(converter=_with_outbox)
+    _store: OutboxStore | None = attrs.field(converter=with_outbox)
     # The epoch in which this node first joined, or 0 if that is unknown. An older epoch of another
     # node has a record if this node has ever seen it running.
     _joined_epoch: int = 0
@@ -66,6 +67,11 @@ class PastEpochs:
             )
         self._records = dict(sorted(self._records.items(), key=lambda item: item[1]))
         return {name: data for name, data in values.items() if not name.startswith(_PREFIX)}
+
+    @property
+    def joined_ms(self) -> int:
+        """When this node first joined, as a Unix time, or 0 if that is unknown."""
+        return self._joined_epoch
 
     def seen_through(self, origin: MemberKey, epoch: int) -> int:
         """Return the last message that this node saw in an expired epoch, or 0."""

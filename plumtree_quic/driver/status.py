@@ -238,7 +238,7 @@ class DriverStatus:
             "links_up": driver.counters.links_up,
             "bundles": driver.counters.bundles_delivered,
             "repaired": tree_stats["tree_repaired"],  # retransmitted bundles
-            "grafts_failed": tree_stats["grafts_failed"],
+            "grafts_failed": tree_stats["grafts_failed"] - tree_stats["grafts_withdrawn"],
             "disbelieved": tree_stats["rows_disbelieved"],  # false claims in anti-entropy digests
             "store_write_errors": store_stats.get("store_commit_errors", 0),
             "store_read_errors": store_stats.get("store_read_errors", 0),

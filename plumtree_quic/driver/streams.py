@@ -9,9 +9,11 @@ import attrs
 from plumtree_quic import wire
 from plumtree_quic.driver.partial_bundles import BundleKey
 from plumtree_quic.driver.past_epochs import PastEpochs
+from plumtree_quic.driver.reported_gaps import ReportedGaps
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.signed import Bundle, Range
+from plumtree_quic.proto.effects import Missed
 from plumtree_quic.store.contract import StoredBundle, StreamKey
 
 if TYPE_CHECKING:
@@ -143,7 +145,41 @@ class Streams:
 
     def count_open_gaps(self, now: float) -> None:
         """Count the messages that are still missing as lost, because the node is closing."""
-        self._driver.core.broadcasts.count_open_gaps(now)
+        self._driver.perform(self._driver.core.broadcasts.count_open_gaps(now), now)
+
+    # --- reported gaps ----------------------------------------------------------------------------
+
+    @property
+    def reported_gaps(self) -> ReportedGaps:
+        """The record of reported gaps. Restore it before the driver starts."""
+        return self._driver.persistence.reported_gaps
+
+    def save_reported_gaps(self) -> None:
+        """See `ReportedGaps.save`."""
+        self.reported_gaps.save(self._driver.core.broadcasts.streams.by_key)
+
+    def is_history(self, bundle: Bundle) -> bool:
+        """Whether a bundle and its publisher's process both date from before a new node joined."""
+        return (
+            not self._driver.core.broadcasts.baseline.has_predecessor
+            and bundle.signed_at < self.past_epochs.joined_ms
+            and self.past_epochs.predates_join(bundle.origin, bundle.epoch)
+        )
+
+    def is_accounted_for(self, expired: Missed) -> bool:
+        """Whether messages were seen, predate the join, or are in a gap that has its own report."""
+        if expired.last <= self.expired_through(*expired.stream):
+            return True
+        bundle = expired.bundle
+        if bundle is None or expired.reason != "gate_refused":
+            return self.past_epochs.predates_join(*expired.stream)
+        streams = self._driver.core.broadcasts.streams
+        known = streams.by_key.get(expired.stream)
+        return (
+            (known is not None and bundle.last <= known.seen.highest)
+            or streams.is_below_floor(bundle)
+            or bundle.signed_at < self.past_epochs.joined_ms
+        )
 
     # --- writes to the store ----------------------------------------------------------------------
 

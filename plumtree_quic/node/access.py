@@ -1,7 +1,7 @@
 """Watches for messages that a policy or a missing key keeps from the node, for `Node.health`."""
 
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from weakref import WeakKeyDictionary
 
 import attrs
@@ -10,6 +10,7 @@ from plumtree_quic.config.patterns import Topic
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.driver.private.key_client import KeyClient
 from plumtree_quic.ids import NodeId, member_key
+from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.node.pubsub.subscription import AnySubscription
 from plumtree_quic.node.reload import Reloader
 from plumtree_quic.observe.access import AccessProblem, RecurringProblems
@@ -31,6 +32,7 @@ class AccessMonitor:
     _key_client: KeyClient
     _reloader: Reloader
     _subscriptions: Iterable[AnySubscription]
+    _needs_key: Callable[[NodeId, str, Iterable[Bundle]], bool]
     problems: tuple[AccessProblem, ...] = ()
     recent_rejections: tuple[str, ...] = ()
     _publishers: RecurringProblems = attrs.Factory(lambda: RecurringProblems(MAX_PUBLISH_GAP_S))
@@ -57,7 +59,8 @@ class AccessMonitor:
                     continue
                 is_listed = self._driver.policy.is_private_topic(topic)
                 kind = _missing_key_kind() if is_listed else "unlisted"
-                self.on_rejected(kind, topic, stored.origin)
+                if self._needs_key(stored.origin, topic, [bundle]):
+                    self.on_rejected(kind, topic, stored.origin)
             elif topic not in self._recent_topics:
                 self._recent_topics[topic] = None
                 if len(self._recent_topics) > MAX_RECENT_TOPICS:
@@ -113,6 +116,7 @@ class AccessMonitor:
                 self._problem(_missing_key_kind(), topic, origin)
                 for origin, topic in sorted(failing)
                 if self._may_read(topic)
+                if self._needs_key(origin, topic, self._key_client.waiting.bundles())
             ),
         )
         self.recent_rejections = self._publishers.describe_recent_rejections(now)

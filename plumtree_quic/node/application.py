@@ -4,6 +4,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.node.node import Node, lifecycle_of
 from plumtree_quic.observe.application import GroupStats, KeptGroupStats, MapStats, SubscriberStats
 from plumtree_quic.observe.calls import CallStats
+from plumtree_quic.observe.losses import LOSSES
 from plumtree_quic.security.policy import Policy
 
 
@@ -63,6 +64,11 @@ class ApplicationStatus:
     def maps(self) -> list[MapStats]:
         """Return the state of the shared maps."""
         return self._lifecycle.maps.stats()
+
+    def loss_alarms(self) -> dict[str, int]:
+        """Return the losses that may have affected a consumer, as of a second ago. Thread-safe."""
+        alarms = self._lifecycle.running().status.alarms.watch.alarms
+        return {reason: alarms[reason] for reason in LOSSES}
 
     def replaced_members(self) -> frozenset[NodeId]:
         """Return the dead members that another instance of their identity has replaced."""

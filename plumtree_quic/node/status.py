@@ -15,6 +15,7 @@ from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.net.engine.selection import EngineChoice
 from plumtree_quic.node.access import AccessMonitor
+from plumtree_quic.node.alarms import Alarms
 from plumtree_quic.node.events import Events
 from plumtree_quic.node.expiry import ca_expiries, crl_expiries
 from plumtree_quic.node.pubsub.delivery import Delivery
@@ -30,7 +31,7 @@ from plumtree_quic.observe.health import (
     expires_soon,
     isolation_cause,
 )
-from plumtree_quic.observe.losses import Loss, LossWatch
+from plumtree_quic.observe.losses import Loss
 from plumtree_quic.observe.partition import Partition, PartitionDetector
 from plumtree_quic.observe.publish_stall import PublishStall
 from plumtree_quic.observe.readiness import IsolationTracker, evaluate_readiness
@@ -96,9 +97,9 @@ class NodeStatus:
     _stall: PublishStall
     _health_issues: Callable[[float], tuple[CallbackIssue, ...]]
     _subscriber_stats: Callable[[], dict[str, int]]
+    alarms: Alarms
     has_join_started: bool = False
     has_join_finished: bool = False
-    _losses: LossWatch = attrs.field(factory=LossWatch)
     _partitions: PartitionDetector = attrs.field(factory=PartitionDetector)
     _replacements: Replacements = attrs.field(factory=Replacements)
     _newcomers: RecentNodes = attrs.field(factory=lambda: RecentNodes(CONNECT_GRACE_S))
@@ -114,7 +115,11 @@ class NodeStatus:
 
     def __attrs_post_init__(self) -> None:
         self.access = AccessMonitor(
-            self._driver, self._delivery.key_client, self._reloader, self._delivery.subscriptions
+            self._driver,
+            self._delivery.key_client,
+            self._reloader,
+            self._delivery.subscriptions,
+            self.alarms.consumers.need_key,
         )
         self._started_at = time.monotonic()
         # This node may itself replace a member whose crash has not been detected yet.
@@ -206,7 +211,7 @@ class NodeStatus:
         # A store remembers its gaps, which are filled or counted after the restart.
         if is_last and self._store is None:
             self._delivery.streams.count_open_gaps(now)
-        losses = self._losses.poll(self._message_stats(), now, is_last=is_last)
+        losses = self.alarms.poll(self._message_stats(), now, is_last=is_last)
         for loss in losses:
             self._events.emit_loss(loss)
         return losses
@@ -477,4 +482,6 @@ class NodeStatus:
     def _message_stats(self) -> dict[str, int]:
         """Return the part of `stats` that can indicate a loss. It is polled every second."""
         driver_stats = self._driver_status.message_stats()
-        return driver_stats | self._delivery.stats() | self._subscriber_stats()
+        return (
+            driver_stats | self._delivery.stats() | self._subscriber_stats() | self.alarms.stats()
+        )

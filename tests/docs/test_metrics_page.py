@@ -41,6 +41,7 @@ async def test_page_lists_every_label_value_in_a_scrape(pki, tmp_path):
         body, _ = render(a)
     documented = {name: labels for name, _, labels in ROWS} | {
         "plumtree_losses_total": PAGE.partition("## Loss counters")[2],
+        "plumtree_loss_alarms_total": PAGE.partition("## Loss counters")[2],
         "plumtree_delays_total": PAGE.partition("## Delay counters")[2],
     }
     for family in text_string_to_metric_families(body.decode()):

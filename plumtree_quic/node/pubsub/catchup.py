@@ -29,6 +29,7 @@ from plumtree_quic.node.pubsub.encryption import Decrypter
 from plumtree_quic.node.pubsub.keyless import KeylessOffsets
 from plumtree_quic.node.pubsub.subscription import AnySubscription, OrderedSubscription
 from plumtree_quic.node.pubsub.unacked import Unacked, used_capacity
+from plumtree_quic.proto.effects import Missed
 from plumtree_quic.store.contract import ACKED_RUNS_MAX, MessageStore, Page, StoredBundle
 
 # How much to read from the store at a time.
@@ -117,6 +118,7 @@ class CatchUp:
     chunks: ChunkBuffer[StoredBundle]
     _signer_validator: StoredSignerValidator
     _decrypter: Decrypter
+    _on_missed: Callable[[Missed], None] = lambda _: None
     next_offset: int = attrs.field(init=False)
     unacked: Unacked = attrs.field(init=False)
     keyless: KeylessOffsets = attrs.field(init=False, factory=KeylessOffsets)
@@ -426,7 +428,7 @@ class CatchUp:
     def _count_lost(self, stored: StoredBundle, count: int) -> None:
         # The node counts the losses among live bundles, once for all subscriptions.
         if stored.at < self._first_live_offset or stored.history:
-            self._decrypter.count_lost(count)
+            self._decrypter.count_lost(stored.bundle, count, stored.bundle.topics)
 
     def _pass_over_chunks(self, chunks: Sequence[StoredBundle]) -> bool:
         """Record a large message that lacks a key. Return whether the key is awaited."""
@@ -539,6 +541,8 @@ class CatchUp:
                 # Messages dropped for lack of memory are not acknowledged, so they are redelivered.
                 self._acknowledge_chunks(dropped.chunks)
             if dropped.chunks:
+                if dropped.reason.is_incomplete:
+                    self._on_missed(Missed.of(dropped.reason.counter, dropped.chunks[0].bundle))
                 origin = dropped.chunks[0].origin
                 self.subscription.on_message_dropped(origin, dropped, self._source.now())
 

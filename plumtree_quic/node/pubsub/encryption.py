@@ -12,6 +12,8 @@ At a given node, each private topic of a sealed bundle is one of:
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import reduce
 
+import attrs
+
 from plumtree_quic import wire
 from plumtree_quic.api.message import Message, attach_traces_and_headers, decode_messages
 from plumtree_quic.config.patterns import Topic
@@ -23,6 +25,7 @@ from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.keys import PUBLIC
 from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.node.pubsub.provenance import ProvenanceLog
+from plumtree_quic.proto.effects import Missed
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.private.audiences import intersect
 from plumtree_quic.security.private.decryption import DecryptionKey
@@ -57,7 +60,9 @@ class Decrypter:
         driver: Driver,
         key_client: KeyClient,
         validate: Callable[[Message], bool] | None = None,
+        on_missed: Callable[[Missed], None] = lambda _: None,
     ) -> None:
+        self._on_missed = on_missed
         self._driver = driver
         self._key_client = key_client
         self._validate = validate
@@ -175,7 +180,7 @@ class Decrypter:
                 is_skipped = self.is_hidden(topic) or self._is_foreign(bundle, index)
                 # History is counted when it is read, and a large message when it is complete.
                 if not (stored.history or bundle.is_chunk or is_skipped):
-                    self.count_lost(count)
+                    self.count_lost(bundle, count, (topic,))
         return withheld
 
     def skips_chunk(self, bundle: Bundle) -> bool:
@@ -190,9 +195,12 @@ class Decrypter:
         """Whether a large message lacks a key that was never meant for this node."""
         return any(self.lacks_key([each]) and self._is_foreign(each.bundle, 0) for each in chunks)
 
-    def count_lost(self, count: int) -> None:
+    def count_lost(self, bundle: Bundle, count: int, topics: tuple[str, ...]) -> None:
         """Count unreadable messages. The periodic loss report then calls `on_loss` and `on_gap`."""
-        self._unreadable_count += count
+        if count:
+            self._unreadable_count += count
+            missed = Missed.of("sealed_unreadable", bundle)
+            self._on_missed(attrs.evolve(missed, count=count, topics=topics))
 
     def stats(self) -> dict[str, int]:
         """Return how many private messages lacked their key, and how many the delegate rejected."""

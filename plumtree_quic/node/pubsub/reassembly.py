@@ -31,6 +31,7 @@ from plumtree_quic.node.pubsub.chunks import (
 from plumtree_quic.node.pubsub.encryption import Decrypter
 from plumtree_quic.node.pubsub.registry import SubscriptionRegistry
 from plumtree_quic.node.pubsub.subscription import OrderedSubscription
+from plumtree_quic.proto.effects import Missed
 from plumtree_quic.security.private.fair_map import FairMap
 from plumtree_quic.store.contract import MessageStore, Page, StoredBundle, StreamKey
 
@@ -45,6 +46,7 @@ class Reassembler:
         callbacks: the application's delegate, which validates and receives messages.
         on_delivered: called after a chunk has been passed to the subscriptions.
         defer: see `Delivery.defer`.
+        on_missed: called for each live message that is dropped while incomplete.
 
     Attributes:
         chunks: the buffer shared by live subscriptions.
@@ -61,6 +63,7 @@ class Reassembler:
     _decrypter: Decrypter
     _on_delivered: Callable[[], None]
     _defer: Callable[[StoredBundle, Callable[[], None]], set[str]]
+    _on_missed: Callable[[Missed], None]
     # Complete messages that wait for a key, by their first chunk.
     _keyless: FairMap[StoredBundle, CompleteMessage[StoredBundle]] = attrs.field(init=False)
     # Shared by all chunk buffers.
@@ -148,7 +151,8 @@ class Reassembler:
             if not isinstance(each, OrderedSubscription)
             or each.is_due(bundle, awaited_topics, is_retry=is_retry)
         ]
-        self._decrypter.count_lost(is_lost and not is_waiting)
+        if is_lost and not is_waiting:
+            self._decrypter.count_lost(bundle, 1, bundle.topics)
         messages = [] if lacks_key else self.assemble(completed.chunks)
         now = time.monotonic()
         for subscription in subscriptions:
@@ -253,5 +257,7 @@ class Reassembler:
             if dropped.reason is DropReason.CONFLICT:
                 violation = "conflicting chunks of a message"
                 self._trust.report_inconsistent_chunks(origin, violation, time.monotonic())
+            elif dropped.reason.is_incomplete:
+                self._on_missed(Missed.of(dropped.reason.counter, dropped.chunks[0].bundle))
             for subscription in self._subscriptions.match_live(topics, origin == self._local_id):
                 subscription.on_message_dropped(origin, dropped, time.monotonic())

@@ -75,6 +75,9 @@ class SubscriptionRegistry:
         self._ordered: dict[_Entry, None] = {}
         # The number of dot-separated pattern segments in use, by uid (None for the node's owner).
         self._segments_by_uid: Counter[int | None] = Counter()
+        # The patterns of all subscriptions since startup, except those of queue groups.
+        self._subscribed: PatternTree[bool] = PatternTree()
+        self._subscribed_segments = 0
         # Garbage-collected subscriptions waiting to be closed on the event loop's thread.
         self._collected: deque[AnySubscription] = deque()
         self.catch_ups: list[CatchUp] = []
@@ -113,6 +116,19 @@ class SubscriptionRegistry:
         else:
             for pattern in subscription.patterns:
                 self._by_topic.add(pattern, entry)
+
+    def remember(self, patterns: Sequence[str]) -> None:
+        """Record patterns for `has_subscribed`. If there are too many, all topics count."""
+        self._subscribed_segments += count_segments(patterns)
+        for pattern in patterns if self._subscribed_segments <= MAX_NODE_SEGMENTS else ("**",):
+            self._subscribed.add(pattern, True)
+
+    def has_subscribed(self, topics: Sequence[str]) -> bool:
+        """Whether a subscription has wanted one of these topics, or any topic if there are none.
+
+        Closed subscriptions count, because a loss can be detected minutes after it has happened.
+        """
+        return any(map(self._subscribed.find, topics)) if topics else self._subscribed_segments > 0
 
     def attach_catch_up(self, subscription: AnySubscription, catch_up: CatchUp) -> None:
         """Mark a subscription as store-backed: `catch_up` feeds it from the store."""

@@ -13,6 +13,7 @@ import attrs
 from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.proto.broadcast.missing import StreamKey
 from plumtree_quic.proto.broadcast.streams import Stream
+from plumtree_quic.proto.effects import Missed
 
 # A gap that is younger than this may be ordinary reordering, which no IHAVE has revealed yet.
 REORDER_WINDOW_S = 2.0
@@ -45,6 +46,7 @@ class LostMessageCounter:
     _last_highest: dict[StreamKey, int] = attrs.field(factory=dict)
     # The start of each stream's lowest large message that has had a chunk since the last scan.
     _first_chunked: dict[StreamKey, int] = attrs.field(factory=dict)
+    _missed: list[Missed] = attrs.field(factory=list)
 
     def on_joined(self, now: float) -> None:
         """Settle the baseline, whose gaps predate the join. `now` is -inf after a restart."""
@@ -103,6 +105,12 @@ class LostMessageCounter:
                 newly_lost += self._settle(stream, last)
         return newly_lost
 
+    def pop_missed(self) -> list[Missed]:
+        """Return the messages that were counted since the last call, by stream."""
+        missed = self._missed
+        self._missed = []
+        return missed
+
     def _settle(self, stream: Stream, max_seq: int) -> int:
         """Count the missing messages up to `max_seq`, stopping at one that may still arrive."""
         expected = min(self._first_offered(stream.key), self._first_chunked.get(stream.key, inf))
@@ -111,7 +119,10 @@ class LostMessageCounter:
         if end < start:
             return 0
         stream.settled_through = end
-        return sum(last - first + 1 for first, last in stream.seen.missing(start, end))
+        count = sum(last - first + 1 for first, last in stream.seen.missing(start, end))
+        if count:
+            self._missed.append(Missed("tree_ids_missed", stream.key, count))
+        return count
 
 
 def _unsettled_gaps(stream: Stream) -> list[Range]:

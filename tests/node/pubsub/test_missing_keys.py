@@ -312,6 +312,7 @@ async def test_reader_that_stops_reports_what_still_waits(payload):
     watch, losses = RecordingDelegate(), []
     watch.on_loss = losses.append
     async with publisher_and_reader(store=None, delegate=watch) as (_, publisher, reader):
+        reader.subscribe("pay.eu").close()
         withhold_key(reader)
         await publisher.broadcast(payload, "pay.eu")
         await asyncio.sleep(2)
@@ -333,6 +334,7 @@ async def test_keyless_message_during_the_shutdown_is_left_to_the_next_process_o
         received.append(message.payload)
 
     async with publisher_and_reader(store=None, delegate=watch) as (net, publisher, reader):
+        reader.subscribe("pay.eu").close()
 
         @reader.subscriber("news")
         async def slow(message):

@@ -17,6 +17,7 @@ from plumtree_quic.proto.effects import (
     Deliver,
     EpochExpired,
     FloorMoved,
+    Missed,
     OriginExpired,
     Push,
     Send,
@@ -201,7 +202,9 @@ def test_peer_cannot_set_the_floor():
     hostile = build_bundle(
         origin=bytes(16), epoch=1, first=1 << 50, messages=[("", b"x")], signed_at=WALL_MS
     )
-    assert me.core.broadcasts.receive(node_id("peer"), Gossip(1, hostile), 0.0) == []
+    assert [
+        type(each) for each in me.core.broadcasts.receive(node_id("peer"), Gossip(1, hostile), 0.0)
+    ] == [Missed]
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 import pytest
 
 from plumtree_quic.messages.broadcast import Digest, Gossip, Repair
-from plumtree_quic.proto.effects import EpochExpired, Equivocated, Skipped
+from plumtree_quic.proto.effects import EpochExpired, Equivocated, Missed, Skipped
 from tests.rigs.broadcast import bundle, core, key
 from tests.rigs.tree import (
     LAN,
@@ -44,7 +44,7 @@ def test_epochs_with_stored_messages_are_kept():
         me.streams.on_evicted((ORIGIN, epoch), 1, 1)
     effects = me.receive(P[0], gossip(1, epoch=13), 0.0)
     assert [each.epoch for each in effects if isinstance(each, EpochExpired)] == [1, 2, 3, 4, 5]
-    assert me.receive(P[1], gossip(1, epoch=5), 0.0) == []
+    assert [type(each) for each in me.receive(P[1], gossip(1, epoch=5), 0.0)] == [Missed]
     assert me.stats()["tree_stale"] == 1
 
 
@@ -62,8 +62,8 @@ def test_newest_8_epochs_are_kept_and_older_ones_are_stale():
     for epoch in range(10, 20):
         assert delivered(me.receive(P[0], gossip(1, epoch=epoch), 0.0)) == [1]
     assert me.stats()["streams"] == 8
-    assert me.receive(P[0], gossip(1, epoch=11), 0.0) == []
-    assert me.receive(P[0], ihave(5, epoch=11), 0.0) == []
+    assert [type(each) for each in me.receive(P[0], gossip(1, epoch=11), 0.0)] == [Missed]
+    assert [type(each) for each in me.receive(P[0], ihave(5, epoch=11), 0.0)] == [Missed]
     assert me.stats()["tree_stale"] == 2
 
 

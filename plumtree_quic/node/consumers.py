@@ -1,0 +1,126 @@
+"""Decides whether anything on a node needs the messages that gossip has failed to deliver.
+
+A declared group does not, because its publisher offers each job until it is finished. Every other
+consumer does. In case of doubt, the answer is yes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
+
+import attrs
+
+from plumtree_quic.driver.driver import Driver
+from plumtree_quic.ids import NodeId, member_key
+from plumtree_quic.messages.signed import Bundle
+from plumtree_quic.node.groups.registry import Groups
+from plumtree_quic.node.keepers.discovery import Discovery
+from plumtree_quic.node.pubsub.bookmark import BOOKMARK_NAME
+from plumtree_quic.node.pubsub.delivery import Delivery
+from plumtree_quic.proto.effects import Missed
+from plumtree_quic.store.contract import MessageStore, StreamKey
+
+if TYPE_CHECKING:
+    from plumtree_quic.node.groups.group import Group
+
+# As many streams as a baseline can have. Forgetting one can only cause an alarm.
+MAX_DECLARED_STREAMS = 16_384
+
+
+@attrs.define(eq=False, repr=False)
+class Consumers:
+    """A running node's consumers."""
+
+    _driver: Driver
+    _delivery: Delivery
+    _groups: Groups
+    _discovery: Discovery
+    _store: MessageStore | None
+    # The streams whose publishers have declared each group, oldest first.
+    _declared: dict[tuple[Group, StreamKey], None] = attrs.field(factory=dict)
+
+    def on_bundle(self, bundle: Bundle) -> None:
+        """Note the declarations of a publisher, which may be gone by the time a gap is counted."""
+        stream = (bundle.origin, bundle.epoch)
+        for group in self._groups:
+            if self._is_declared(group, stream, bundle):
+                self._declared[group, stream] = None
+                if bundle.previous is not None:  # that process had the same store
+                    self._declared[group, (bundle.origin, bundle.previous[0])] = None
+        while len(self._declared) > MAX_DECLARED_STREAMS:
+            del self._declared[next(iter(self._declared))]
+
+    def need(self, missed: Missed) -> bool:
+        """Whether a consumer may have needed these messages."""
+        if missed.subscription is not None:
+            groups = (each for each in self._groups if each.subscription is missed.subscription)
+            return not any(self._is_declared(each, missed.stream) for each in groups)
+        return self._need(missed.stream, missed.topics, missed.bundle)
+
+    def need_key(self, origin: NodeId, topic: str, keyless: Iterable[Bundle]) -> bool:
+        """Whether a key that some of these bundles lack matters. A live publisher's always does."""
+        key = member_key(origin)
+        member = self._driver.members.get(key)
+        if member is not None and member.is_live:
+            return True
+        bundles = [each for each in keyless if each.origin == key and topic in each.topics]
+        return not bundles or any(self._need((key, each.epoch), (topic,), each) for each in bundles)
+
+    def _need(self, stream: StreamKey, topics: Sequence[str], bundle: Bundle | None) -> bool:
+        return (
+            self._has_subscriber(topics, bundle)
+            or self._has_durable_subscription()
+            or self._is_named_keeper()
+            or any(
+                not (self._is_declared(group, stream, bundle) or _has_finished(group, bundle))
+                for group in self._groups
+                if _wants(group, topics)
+            )
+        )
+
+    def _has_subscriber(self, topics: Sequence[str], bundle: Bundle | None) -> bool:
+        # Without a store, no subscription can ask for history.
+        if self._store is None and bundle is not None and self._driver.streams.is_history(bundle):
+            return False
+        return self._delivery.has_on_deliver or self._delivery.subscriptions.has_subscribed(topics)
+
+    def _has_durable_subscription(self) -> bool:
+        """The store does not record their topics, and a custom store may not list them at all."""
+        if self._store is None:
+            return False
+        names = getattr(self._store, "reader_names", None)
+        return names is None or any(name != BOOKMARK_NAME for name in names)
+
+    def _is_named_keeper(self) -> bool:
+        keeper = self._discovery.keeper
+        groups = () if keeper is None else keeper.directory.groups
+        return any(each.ledger.shape.is_named for each in groups)
+
+    def _is_declared(self, group: Group, stream: StreamKey, bundle: Bundle | None = None) -> bool:
+        if (group, stream) in self._declared:
+            return True
+        if not group.work.is_durable_group:
+            return False
+        if bundle is not None and group.history.is_declared(bundle):
+            return True
+        from plumtree_quic.messages.groups import OUTBOX_PREFIX
+
+        # This also covers older releases, and bundles on other topics.
+        member = self._driver.members.get(stream[0])
+        if member is None or member.epoch != stream[1]:
+            return False
+        return OUTBOX_PREFIX + group.name in member.record.handlers
+
+
+def _wants(group: Group, topics: Sequence[str]) -> bool:
+    feed = group.subscription
+    return feed is None or not topics or any(map(feed.matches, topics))
+
+
+def _has_finished(group: Group, bundle: Bundle | None) -> bool:
+    if bundle is None:
+        return False
+    state = group.replica.backlog.streams.get((bundle.origin, bundle.epoch))
+    seqs = (bundle.first, bundle.last)
+    return state is not None and state.done.covers(*seqs) and not state.dropped.overlaps(*seqs)
