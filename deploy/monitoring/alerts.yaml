@@ -12,12 +12,18 @@ groups:
       #   process. The subquery also finds a node that stopped between two evaluations.
       # - The series is missing from an earlier scrape of its node, as with a new subscriber.
       # Neither is true if Prometheus restarts, or first scrapes a node that has long been running.
+      # Releases up to 0.5.0 have only plumtree_losses_total, which also counts harmless gaps.
       - record: plumtree:losses:increase5m
         expr: >-
-          max_over_time((plumtree_losses_total > 0
+          max_over_time((plumtree_loss_alarms_total > 0
           and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 300
           )[1m:5s])
-          or increase(plumtree_losses_total[5m]) > 0
+          or increase(plumtree_loss_alarms_total[5m]) > 0
+          or (max_over_time((plumtree_losses_total > 0
+          and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 300
+          )[1m:5s])
+          or increase(plumtree_losses_total[5m]) > 0)
+          unless on (job, instance) last_over_time(plumtree_loss_alarms_total[6m])
       - record: plumtree:store_errors:increase5m
         expr: >-
           max_over_time((plumtree_store_errors_total > 0

@@ -25,6 +25,45 @@ tests:
         alertname: PlumtreeLosses
         exp_alerts: []
 
+  - name: harmless gaps fire nothing, even once their node has stopped
+    interval: 1m
+    input_series:
+      - series: 'plumtree_losses_total{job="c", instance="a", reason="order_gaps"}'
+        values: "0 0 4 4 stale"
+      - series: 'plumtree_loss_alarms_total{job="c", instance="a", reason="order_gaps"}'
+        values: "0 0 0 0 stale"
+      - series: 'plumtree_losses_total{job="c", instance="a", reason="sealed_unreadable"}'
+        values: "0 0 4 4 stale"
+      - series: 'plumtree_loss_alarms_total{job="c", instance="a", reason="sealed_unreadable"}'
+        values: "0 0 0 0 stale"
+      - series: 'plumtree_losses_total{job="c", instance="b", reason="order_gaps"}'
+        values: "0 0 4 4 stale"
+      - series: 'plumtree_loss_alarms_total{job="c", instance="b", reason="order_gaps"}'
+        values: "0 0 1 1 stale"
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: PlumtreeCannotDecrypt
+        exp_alerts: []
+      - eval_time: 3m
+        alertname: PlumtreeLosses
+        exp_alerts:
+          - exp_labels: {severity: warning, job: c, instance: b, reason: order_gaps}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreelosses
+              summary: "b lost or rejected messages: order_gaps"
+              description: "See docs/metrics.md#loss-counters for the meaning of each reason."
+      - eval_time: 5m
+        alertname: PlumtreeCannotDecrypt
+        exp_alerts: []
+      - eval_time: 5m
+        alertname: PlumtreeLosses
+        exp_alerts:
+          - exp_labels: {severity: warning, job: c, instance: b, reason: order_gaps}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreelosses
+              summary: "b lost or rejected messages: order_gaps"
+              description: "See docs/metrics.md#loss-counters for the meaning of each reason."
+
   - name: an undecryptable message fires only its own alert
     interval: 1m
     input_series:
