@@ -7,7 +7,7 @@ import pytest
 
 from plumtree_quic import AsyncClient, MemoryStore, SqliteStore, StorageConfig
 from plumtree_quic.admin.metrics import render
-from plumtree_quic.messages.broadcast import Chunk, Digest, Graft, Repair
+from plumtree_quic.messages.broadcast import Chunk, Digest, Gossip, Graft, Repair
 from plumtree_quic.messages.direct import Direct
 from plumtree_quic.proto.effects import Missed
 from plumtree_quic.testing import cluster
@@ -324,3 +324,20 @@ async def test_relay_that_leaves_during_a_catch_up_is_not_a_failed_repair(relay_
             restore()
             await asyncio.sleep(20)
             assert len(received) == 12 or not relay_leaves
+
+
+@virtual
+async def test_publisher_that_pushes_an_expired_bundle_is_still_reported(caplog):
+    losses = Losses()
+    async with cluster(1, config=CONFIG) as net, net.node("reader", delegate=losses) as reader:
+        await net.converged()
+        pushes = []
+        restore = filter_frames(
+            reader, lambda _, frame: pushes.append(frame) if hasattr(frame, "bundle") else True
+        )
+        await publish(net[0], 1, TOO_OLD_S)
+        restore()
+        inside.driver(net[0]).endpoint.link(reader.id).send(Gossip(1, pushes[0].bundle))
+        await publish(net[0], 1, 2)
+        assert losses.counts == {"gate_refused": 1}
+    assert len(logged(caplog, "signature.refused")) == 1
