@@ -7,7 +7,7 @@ import pytest
 
 from plumtree_quic import AsyncClient, MemoryStore, SqliteStore, StorageConfig
 from plumtree_quic.admin.metrics import render
-from plumtree_quic.messages.broadcast import Chunk, Digest, Gossip, Graft, Repair
+from plumtree_quic.messages.broadcast import Chunk, Digest, DigestEntry, Gossip, Graft, Repair
 from plumtree_quic.messages.direct import Direct
 from plumtree_quic.proto.effects import Missed
 from plumtree_quic.testing import cluster
@@ -116,6 +116,32 @@ async def test_fifo_group_alarms_only_for_the_publisher_that_has_not_declared_it
             await asyncio.sleep(4 * TTL_S)
             assert losses.counts == expected
         assert (reader.stats()["tree_ids_missed"], reader.stats()["order_gaps"]) == (6, 2)
+
+
+@pytest.mark.parametrize("declares", [False, True])
+@virtual
+async def test_late_job_alarms_only_if_its_group_is_undeclared(declares):
+    def accept(_peer, frame):
+        if hasattr(frame, "bundle") and frame.bundle.first == 2 and is_withheld:
+            withheld.append(frame.bundle)
+            return False
+        return not isinstance(frame, Direct)
+
+    losses = Losses()
+    withheld = []
+    is_withheld = True
+    async with cluster(1, config=CONFIG) as net, net.node("reader", delegate=losses) as reader:
+        join_group(reader, order="fifo", key=lambda _: "k")
+        filter_frames(reader, accept)
+        async with publisher(net, declares=declares) as web:
+            await web.ready()
+            for wait_s in (1, 1, 3 * TTL_S):
+                await publish(web, 1, wait_s)
+            is_withheld = False
+            inside.driver(web).endpoint.link(reader.id).send(Repair(1, withheld[0]))
+            await asyncio.sleep(2)
+            assert reader.stats()["order_late"] == 1
+            assert losses.counts["order_late"] == (not declares)
 
 
 @pytest.mark.parametrize("is_named", [False, True])
@@ -324,6 +350,17 @@ async def test_relay_that_leaves_during_a_catch_up_is_not_a_failed_repair(relay_
             restore()
             await asyncio.sleep(20)
             assert len(received) == 12 or not relay_leaves
+
+
+@virtual
+async def test_history_that_expires_after_it_was_listed_is_not_a_failed_repair():
+    async with cluster(2, config=CONFIG) as net:
+        relay, reader = net
+        entries = tuple(DigestEntry(bytes([index]) * 16, 1, ((1, 5),)) for index in range(1, 13))
+        inside.driver(relay).endpoint.link(reader.id).send(Digest(entries, round=1))
+        await asyncio.sleep(3)
+        assert reader.stats()["grafts_failed"] >= 12
+        assert reader.health().reasons == ()
 
 
 @virtual

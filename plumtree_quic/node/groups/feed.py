@@ -169,6 +169,9 @@ class Feed(OrderedSubscription):
                 if not self._is_needed(stream, bundle.first, max(last, bundle.last)):
                     self._hold_back.late = late_count
                     self.put_all(parcels)
+                else:
+                    seqs = MissingRange(*stream, bundle.first, max(last, bundle.last))
+                    self._on_missed(self, "order_late", seqs, self.late - late_count)
             elif parcel is not None and parcel in self.held_back:
                 self._on_held(parcel, self._hold_back.first_seen_at(*parcel.stream), now)
         else:
