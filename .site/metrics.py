@@ -123,8 +123,8 @@ does not allow some of this node's peers to relay. Otherwise, look for \
 `signature.refused` in the log. In `Node.stats()`, `keys_bad_signature`, `keys_unsigned`, \
 `keys_untrusted`, `keys_revoked`, `keys_out_of_dates`, `keys_too_old` and `keys_too_new` break it \
 down, and `keys_unknown_key` counts messages that wait for a certificate.
-- A bundle that is only too old counts in `gate_refused` without an alarm or a security event, \
-unless its own publisher pushes it. If the node has missed it, see `bundles_expired`.
+- An authentic bundle that is too old counts in `gate_refused` without an alarm or a security \
+event, unless its own publisher pushes it. If the node has missed it, see `bundles_expired`.
 - A message that a peer supplies but `gate_refused` counts is not also counted in `grafts_failed`, \
 unless it is forged.
 - The security log names the origin behind `messages_revoked`, `bundles_not_allowed` and \

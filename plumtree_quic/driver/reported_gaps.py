@@ -15,8 +15,8 @@ from plumtree_quic.proto.effects import Missed
 from plumtree_quic.store.contract import StreamKey
 from plumtree_quic.store.outbox import OutboxStore
 
-# The losses that each process would find again.
-RECURRING_REASONS = ("tree_ids_missed", "order_gaps", "bundles_expired", "tree_stale")
+# The losses that each process would find again. Their positions come from verified bundles.
+RECURRING_REASONS = ("tree_ids_missed", "order_gaps", "bundles_expired")
 # Beyond this, the records of the oldest epochs are deleted. Not tuned.
 MAX_RECORDS = 1_024
 

@@ -160,11 +160,12 @@ class Streams:
 
     def is_history(self, bundle: Bundle) -> bool:
         """Whether a bundle and its publisher's process both date from before a new node joined."""
-        return (
-            not self._driver.core.broadcasts.baseline.has_predecessor
-            and bundle.signed_at < self.past_epochs.joined_ms
-            and self.past_epochs.predates_join(bundle.origin, bundle.epoch)
-        )
+        has_predecessor = self._driver.core.broadcasts.baseline.has_predecessor
+        return not has_predecessor and self._is_before_join(bundle)
+
+    def _is_before_join(self, bundle: Bundle) -> bool:
+        past = self.past_epochs
+        return bundle.signed_at < past.joined_ms and past.predates_join(bundle.origin, bundle.epoch)
 
     def is_accounted_for(self, expired: Missed) -> bool:
         """Whether messages were seen, predate the join, or are in a gap that has its own report."""
@@ -175,11 +176,12 @@ class Streams:
             return self.past_epochs.predates_join(*expired.stream)
         streams = self._driver.core.broadcasts.streams
         known = streams.by_key.get(expired.stream)
-        return (
-            (known is not None and bundle.last <= known.seen.highest)
-            or streams.is_below_floor(bundle)
-            or bundle.signed_at < self.past_epochs.joined_ms
-        )
+        if known is not None and bundle.last <= max(known.seen.highest, known.settled_through):
+            return True
+        member = self._driver.members.get(bundle.origin)
+        if member is not None and member.is_live and member.epoch == bundle.epoch:
+            return False  # the bundle may be new, from a clock that is behind
+        return streams.is_below_floor(bundle) or self._is_before_join(bundle)
 
     # --- writes to the store ----------------------------------------------------------------------
 

@@ -24,8 +24,10 @@ from plumtree_quic.store.contract import MessageStore, StreamKey
 if TYPE_CHECKING:
     from plumtree_quic.node.groups.group import Group
 
-# As many streams as a baseline can have. Forgetting one can only cause an alarm.
+# As many streams as a baseline can have.
 MAX_DECLARED_STREAMS = 16_384
+# Older publishers advertise only the names of their declared groups.
+DECLARATIONS_SINCE_MINOR = 6
 
 
 @attrs.define(eq=False, repr=False)
@@ -37,17 +39,21 @@ class Consumers:
     _groups: Groups
     _discovery: Discovery
     _store: MessageStore | None
-    # The streams whose publishers have declared each group, oldest first.
-    _declared: dict[tuple[Group, StreamKey], None] = attrs.field(factory=dict)
+    # Whether all that a group has seen of a stream was declared for it, oldest first.
+    _declared: dict[tuple[Group, StreamKey], bool] = attrs.field(factory=dict)
 
     def on_bundle(self, bundle: Bundle) -> None:
         """Note the declarations of a publisher, which may be gone by the time a gap is counted."""
         stream = (bundle.origin, bundle.epoch)
         for group in self._groups:
-            if self._is_declared(group, stream, bundle):
-                self._declared[group, stream] = None
-                if bundle.previous is not None:  # that process had the same store
-                    self._declared[group, (bundle.origin, bundle.previous[0])] = None
+            if _wants(group, bundle.topics):
+                is_declared = self._is_declared(group, stream, bundle)
+                is_declared &= self._declared.get((group, stream), True)
+            elif not (is_declared := self._is_declared(group, stream)):
+                continue
+            self._declared[group, stream] = is_declared
+            if is_declared and bundle.previous is not None:  # that process had the same store
+                self._declared.setdefault((group, (bundle.origin, bundle.previous[0])), True)
         while len(self._declared) > MAX_DECLARED_STREAMS:
             del self._declared[next(iter(self._declared))]
 
@@ -98,18 +104,20 @@ class Consumers:
         return any(each.ledger.shape.is_named for each in groups)
 
     def _is_declared(self, group: Group, stream: StreamKey, bundle: Bundle | None = None) -> bool:
-        if (group, stream) in self._declared:
-            return True
+        """Judge a bundle on the group's topics, or else the whole stream."""
         if not group.work.is_durable_group:
             return False
+        if bundle is None and (group, stream) in self._declared:
+            return self._declared[group, stream]
         if bundle is not None and group.history.is_declared(bundle):
             return True
-        from plumtree_quic.messages.groups import OUTBOX_PREFIX
-
-        # This also covers older releases, and bundles on other topics.
         member = self._driver.members.get(stream[0])
         if member is None or member.epoch != stream[1]:
             return False
+        if bundle is not None and member.record.minor >= DECLARATIONS_SINCE_MINOR:
+            return False
+        from plumtree_quic.messages.groups import OUTBOX_PREFIX
+
         return OUTBOX_PREFIX + group.name in member.record.handlers
 
 

@@ -144,6 +144,42 @@ async def test_late_job_alarms_only_if_its_group_is_undeclared(declares):
             assert losses.counts["order_late"] == (not declares)
 
 
+@pytest.mark.parametrize("replicas", ["/node/reader", "/node/other"])
+@virtual
+async def test_gap_alarms_once_a_job_is_outside_the_declaration(replicas):
+    losses = Losses()
+    async with (
+        cluster(1, config=CONFIG) as net,
+        publisher(net, declares=False) as web,
+        net.node("reader", delegate=losses) as reader,
+    ):
+        web.keep_for("g", topics=TOPIC, replicas=replicas)
+        reader.subscriber("pay.*", ignore, group="g", durable=True)
+        await reader.ready()
+        await publish(web)
+        if replicas == "/node/reader":
+            await web.broadcast(b"job", "pay.refunds")
+        await miss_three(web, reader)
+        await asyncio.sleep(4 * TTL_S)
+        assert losses.counts == {"tree_ids_missed": 3}
+
+
+@virtual
+async def test_relayed_message_from_a_slow_clock_is_not_taken_for_history():
+    losses = Losses()
+    async with cluster(2, config=quiet_config()) as net:
+        web = net[0]
+        async with net.node("reader", delegate=losses, config=CONFIG) as reader:
+            reader.subscriber(TOPIC, ignore)
+            await net.converged()
+            filter_frames(reader, lambda peer, frame: peer != web.id or type(frame) is not Gossip)
+            signer = inside.signer(web)
+            wall_ms = signer._wall_ms
+            signer._wall_ms = lambda: wall_ms() - 1000 * TOO_OLD_S
+            await publish(web, 1, TTL_S)
+            assert losses.counts == {"bundles_expired": 1}
+
+
 @pytest.mark.parametrize("is_named", [False, True])
 @virtual
 async def test_keeper_is_a_consumer_only_if_it_is_named(is_named):

@@ -54,9 +54,9 @@ class Rig:
             self.verifier.link_up(peer)
 
     # The checker interface, with a count of verified bundles and updates.
-    def check_bundle(self, bundle, now):
+    def check_bundle(self, bundle, now, max_age_ms=0):
         self.checked += 1
-        return self.cache.check_bundle(bundle, now)
+        return self.cache.check_bundle(bundle, now, max_age_ms)
 
     def check_record(self, record, now):
         return self.cache.check_record(record, now)
@@ -155,6 +155,16 @@ def test_bundle_signed_by_another_member_is_rejected_without_a_strike(rig):
     out = rig.verifier.admit(B, Gossip(1, rig.knows(A, C).bundle(A, by=C)), 0.0)
     assert (out.frames, out.strikes) == ([], 0)
     assert out.rejections[0].verdict is SignatureVerdict.UNTRUSTED
+
+
+def test_expired_bundle_counts_as_history_only_once_it_is_verified(rig):
+    signed = rig.signed(A, SignatureKind.BUNDLE) | {"signed_at": WALL_MS - 400_000}
+    old = wire.build_bundle(origin=member_key(A), epoch=1, first=1, messages=[("", b"x")], **signed)
+    assert rig.verifier.admit(B, Repair(1, old), 0.0).rejections == []  # awaits the certificate
+    out = rig.verifier.admit(B, Certificates((rig.keys[A].chain,)), 0.0)
+    assert (out.frames, [each.is_history for each in out.counted]) == ([], [True])
+    out = rig.verifier.admit(B, Repair(1, altered(old)), 0.0)
+    assert (out.frames, out.strikes, out.rejections[0].is_history) == ([], 1, False)
 
 
 def test_unsigned_bundle_is_rejected(rig):
