@@ -399,12 +399,13 @@ class Scenario:
             for _ in range(CONNECTIONS):
                 tasks.create_task(self._send_charges(due_times))
 
-    async def _stop_cluster(self, rng, *, leaves_pending):
-        """The last charges arrive just before uvicorn stops, when some replicas are gone."""
+    async def _stop_cluster(self, rng, *, leaves_pending, is_last=False):
+        """The last charges arrive just before uvicorn stops, and may find no replica."""
         service = self.service
-        for _ in range(rng.choice((0, 1, len(service.replicas), len(service.replicas)))):
+        replica_count = len(service.replicas)
+        for _ in range(replica_count if leaves_pending else rng.randint(0, replica_count)):
             await service.stop_replica(rng.randrange(1_000), signal.SIGTERM)
-        if leaves_pending:
+        if not is_last:
             await self._charge_batch()
         await service.stop_server(signal.SIGTERM)
         while service.replicas:
@@ -463,7 +464,9 @@ class Scenario:
             await self._start_cluster(rng, is_web_last=index == 0)
             if index % 2:  # directories that were adopted get a process again
                 await self._scale_up()
-            await self._stop_cluster(rng, leaves_pending=index + 1 < plan.restarts)
+            is_long = shares[(index + 1) % len(shares)] > 0
+            is_last = index + 1 == plan.restarts
+            await self._stop_cluster(rng, leaves_pending=is_long, is_last=is_last)
             failures = self._check_restart(finished, len(calls), failed_count, alarms)
             self.failures += [f"restart {index + 1}: {text}" for text in failures]
 

@@ -71,8 +71,9 @@ def test_scenario_keeps_every_invariant(name, seed):
         assert outcome.counts["repeated"] < outcome.counts["messages"] / 5
 
 
-def test_cluster_restart_repeats_no_finished_job_and_reports_nothing():
-    outcome = run_scenario("everything_restarts", 7)
+@pytest.mark.parametrize("seed", sweep([1, 0, 5, 7], ci=[1]))
+def test_cluster_restart_repeats_no_finished_job_and_reports_nothing(seed):
+    outcome = run_scenario("everything_restarts", seed)
     assert_passed(outcome)
     assert outcome.counts["finished at a cluster restart"]
     assert outcome.counts["pending at a cluster restart"]
