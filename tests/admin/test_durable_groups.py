@@ -61,6 +61,9 @@ async def test_metrics_follow_messages_from_pending_to_expired():
             ("losses_total", "kept_expired"): 0,
             ("losses_total", "kept_dropped"): 0,
             ("losses_total", "kept_abandoned"): 0,
+            ("loss_alarms_total", "kept_expired"): 0,
+            ("loss_alarms_total", "kept_dropped"): 0,
+            ("loss_alarms_total", "kept_abandoned"): 0,
         }
         await worker.stop()
         await publish(keeper, 25)

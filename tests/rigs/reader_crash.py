@@ -51,6 +51,7 @@ class Core:
 
     def __init__(self):
         self.seen = {}
+        self.by_key = {}
         self.streams = self
 
     def recover(self, stream, seen, floor, held):

@@ -37,10 +37,8 @@ def check_pending(history):
 def check_alarms(history):
     """No node reports declared work as lost, or a gap unless it has another consumer."""
     for process in history.processes if "declared" in history.plan else ():
-        calls = [call for call in history.all_calls(GROUP) if call.process is process]
-        has_failed = any(call.outcome == "failed" for call in calls)
         for at, reason, count in process.losses:
-            if at < history.restarts_began_at or (has_failed and reason == "messages_failed"):
+            if at < history.restarts_began_at:
                 continue
             is_about_jobs = reason.startswith(losses.JOB_PREFIXES)
             if is_about_jobs or not process.has_other_consumers:
