@@ -20,6 +20,8 @@ PRESETS = (
 )
 # Docstrings end with their defaults, which the table shows in separate columns.
 DEFAULT = re.compile(r" Default: .*")
+# The columns cannot show what a default of None stands for, so that stays in the description.
+NONE_MEANS = "None means"
 
 
 def render() -> str:
@@ -54,13 +56,17 @@ def _parse_class(cls: type) -> griffe.Class:
 
 
 def _row(name: str, values: list[object], obj: griffe.Object) -> str:
-    cells = [f"`{name}`", *map(_value, values), _text(obj)]
-    return f"| {' | '.join(cells)} |"
+    text = _text(obj)
+    # Readers take "none" for "no limit", so only a limit may leave None unexplained.
+    if None in values and NONE_MEANS not in text and not text.startswith("Maximum"):
+        raise ValueError(f"the docstring of {name} does not say what None means")
+    cells = ["see text" if each is None and NONE_MEANS in text else _value(each) for each in values]
+    return f"| `{name}` | {' | '.join(cells)} | {text} |"
 
 
 def _text(obj: griffe.Object) -> str:
     text = " ".join(obj.docstring.value.split()).replace(" (guide)", "").replace("|", "\\|")
-    return DEFAULT.sub("", text)
+    return DEFAULT.sub("", text.replace("Default: None, which means", NONE_MEANS))
 
 
 def _value(value: object) -> str:

@@ -499,6 +499,8 @@ def test_docs_list_every_field_with_its_preset_values():
                 expected[f"{field}.{inner}"] = [getattr(value, inner) for value in values]
         else:
             expected[field] = values
+    for field in ("max_peers", "storage.work_retention"):  # their None is not "no limit"
+        expected[field] = ["see text" if value is None else value for value in expected[field]]
     assert table == {
         field: " | ".join(as_documented(value) for value in values)
         for field, values in expected.items()

@@ -5,6 +5,7 @@ import re
 import subprocess
 import sys
 
+import griffe
 import pytest
 
 import plumtree_quic
@@ -28,6 +29,28 @@ def load(name):
 def test_generated_page_is_up_to_date(name):
     generator = load(name)
     assert generator.PAGE.read_text() == generator.render(), "run scripts/site"
+
+
+def setting_row(docstring):
+    field = griffe.Attribute("x", docstring=griffe.Docstring(docstring))
+    return load("fields")._row("x", [None, 8], field)
+
+
+@pytest.mark.parametrize(
+    ("docstring", "cells"),
+    [
+        ("Maximum age. Default: None / 8.", "none | 8 | Maximum age."),
+        ("Age. Default: None, which means a day (guide).", "see text | 8 | Age. None means a day."),
+        ("Maximum. None means 16. Default: None.", "see text | 8 | Maximum. None means 16."),
+    ],
+)
+def test_setting_is_shown_as_none_only_if_that_means_no_limit(docstring, cells):
+    assert setting_row(docstring) == f"| `x` | {cells} |"
+
+
+def test_unexplained_none_is_an_error():
+    with pytest.raises(ValueError, match="x does not say what None means"):
+        setting_row("Seconds to keep a job. Default: None.")
 
 
 @pytest.mark.parametrize("module_name", MODULES)
