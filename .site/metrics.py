@@ -208,7 +208,7 @@ Check its disk and directory. |
 | `node.key_unfetched` | Keep a reader of the [private topic](authorization.md#private-topics) \
 running. |
 | `map_file.damaged`, `map_file.unreadable`, `map_file.unsaved` | Check the disk, and see \
-[Shared maps](maps.md#guarantees). |
+[Shared maps](failure-modes.md#shared-maps). |
 | `shared_map.not_loaded` | See [PlumtreeMapNotLoaded](monitoring.md#plumtreemapnotloaded). |
 | `stored.waiting` | Add a current CRL that covers the message's signer, or deny the signer in \
 the policy. |
