@@ -32,6 +32,7 @@ OPERATOR_PAGES = (
     "securing.md",
     "production.md",
     "running-workers.md",
+    "delivery.md",
 )
 CODE = re.compile(r"`([^`\n]+)`")
 
@@ -95,6 +96,7 @@ async def test_fields_counters_and_arguments_on_operator_pages_exist(pki):
         ("cli/bench/*", r'"([a-z0-9_]+)":'),
         ("admin/client_sessions", r'"(\w+)":'),
         ("admin/metrics", r'"(\w+)"'),
+        ("api/retries", r'"(\w+)":'),
         ("logs", r'"(\w+)"'),
         ("node/rpc/request_stats", r'"(\w+)"'),
         ("node/maps/file", r'"event": "(\w+)'),
