@@ -370,7 +370,7 @@ async def test_inherited_key_releases_a_waiting_letter(service):
         reader = await site.write_letters()
         heir = site.net.node("w#2", store=MemoryStore())
         async with heir:
-            inside.driver(reader)._key_server._keyring = {}  # it answers no request
+            inside.driver(reader)._key_exchange.server._keyring = {}  # it answers no request
             letters = heir.subscribe("pay.failed", since=0)
             assert await take_all(letters, 3) == []
             await stop(reader)

@@ -246,7 +246,7 @@ async def test_member_that_may_not_relay_forwards_no_request():
     async with sites(("hp", "hr", "ip", "ir"), policy(more=deny)) as (_, nodes):
         messages = nodes["r"].subscribe("pay.eu")
         await nodes["p"].broadcast(b"4.20", "pay.eu")
-        inside.driver(nodes["r"])._key_relay.ask(
+        inside.driver(nodes["r"])._key_exchange.relay.ask(
             (bytes(16), bytes(32)), None, inside.now(nodes["r"])
         )
         senders = []

@@ -22,7 +22,7 @@ def support(monkeypatch):
 
 def remove_ml_kem(node, support, monkeypatch):
     """Let only `node` handle relayed requests without ML-KEM."""
-    relay = inside.driver(node)._key_relay
+    relay = inside.driver(node)._key_exchange.relay
     on_request = type(relay).on_request
 
     def without(self, *args):

@@ -45,7 +45,7 @@ class Secrecy:
             for ref in refs:
                 link.send(KeyRequest(*ref))
         for ref in self._rng.sample(refs, min(len(refs), MAX_RELAYED_REQUESTS)):
-            inside.driver(node)._key_relay.ask(ref, None, inside.now(node))
+            inside.driver(node)._key_exchange.relay.ask(ref, None, inside.now(node))
         inside.turn(node)
 
     def forget_keys(self, name):
@@ -60,7 +60,7 @@ class Secrecy:
         driver = inside.driver(node)
         build = driver.signer.build_bundle
         admit = driver.admission.admit_frame
-        open_grant = driver._key_relay.on_grant
+        open_grant = driver._key_exchange.relay.on_grant
 
         def build_bundle(*arguments, **options):
             bundle = build(*arguments, **options)
@@ -86,7 +86,7 @@ class Secrecy:
 
         driver.signer.build_bundle = build_bundle
         driver.admission.admit_frame = admit_frame
-        driver._key_relay = _Replacing(driver._key_relay, on_grant=on_grant)
+        driver._key_exchange.relay = _Replacing(driver._key_exchange.relay, on_grant=on_grant)
 
     def _on_built(self, process, node, bundle):
         history, driver = self._history, inside.driver(node)
