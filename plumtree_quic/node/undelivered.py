@@ -60,7 +60,7 @@ class Undelivered:
         """Return what a subscription holds back only for messages that are on their way."""
         if not isinstance(subscription, OrderedSubscription) or _is_feed(subscription):
             return []
-        held = self._delivery.held_by(subscription)
+        held = self._delivery.ordering.held_by(subscription)
         arrivals: dict[MemberKey, float] = {}
         for each in held:
             arrivals[each.origin] = min(each.arrived_at, arrivals.get(each.origin, inf))
@@ -73,7 +73,7 @@ class Undelivered:
             for origin, arrived_at in arrivals.items()
             if (subscription, origin) not in self._not_handed_over
             if now - arrived_at < HOLD_GRACE_S
-            or self._delivery.is_repairing(subscription, origin, arrived_at)
+            or self._delivery.ordering.is_repairing(subscription, origin, arrived_at)
         }
         return [each for each in held if each.origin in origins]
 
@@ -86,7 +86,7 @@ class Undelivered:
         for subscription in delivery.subscriptions.ordered():
             resumable = self._resumable(subscription)
             held_since += [each.arrived_at for each in resumable]
-            origins = {each.origin for each in delivery.held_by(subscription)}
+            origins = {each.origin for each in delivery.ordering.held_by(subscription)}
             origins -= {each.origin for each in resumable}
             self._not_handed_over.update((subscription, origin) for origin in origins)
         keyless_since = delivery.key_client.oldest_wait_started_at()

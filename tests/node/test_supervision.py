@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from plumtree_quic import Gap, HealthStatus, SqliteStore, StoreError, testing
-from plumtree_quic.node.pubsub import delivery
+from plumtree_quic.node.pubsub import ordering
 from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs import inside
 from tests.rigs.nodes import collect, node
@@ -51,7 +51,7 @@ def test_ordered_subscription_gets_its_gap_after_a_timer_error(monkeypatch):
             ordered = receiver.subscribe(order="fifo", gap_timeout=0.5)
             await origin.broadcast(b"first")
             await anext(ordered)
-            failed = fail_once(monkeypatch, delivery, "release_held")
+            failed = fail_once(monkeypatch, ordering, "release_held")
             inside.publisher(origin)._next_seq += 1
             await origin.broadcast(b"third")
             gap, _ = await collect(ordered, 2)

@@ -94,7 +94,7 @@ async def test_uncommitted_message_is_not_reported_as_a_gap(pki):
         store.commit()
         inject(b, a, (1, 2))
         mark_seen(b, a, 1, 3)
-        inside.delivery(b).release_ordered()
+        inside.delivery(b).ordering.release()
         assert messages.pending == 0
         store.commit()
         assert positions(await collect(messages, 2)) == [(1, 2), (1, 3)]
@@ -110,7 +110,7 @@ async def test_message_not_yet_read_from_the_store_is_not_reported_as_a_gap(pki)
         async with b.subscribe("t", order="fifo", ack="manual") as messages:
             store.complete_read()
             store.complete_read()
-            inside.delivery(b).release_ordered()
+            inside.delivery(b).ordering.release()
             assert (messages.pending, messages.held) == (1, 1)
             store.complete_read()
             assert positions(await collect(messages, 3)) == [(1, 1), (1, 2), (1, 3)]
