@@ -16,18 +16,12 @@ from plumtree_quic.node.pubsub.fifo import HeldRange
 from plumtree_quic.node.pubsub.subscription import (
     AnySubscription,
     OrderedSubscription,
-    Subscription,
     discard_held,
+    feeds_group,
 )
 
 # Reordering and a publisher's restart can hold a message back for this long with nothing missing.
 HOLD_GRACE_S = 5.0
-
-
-def _is_feed(subscription: AnySubscription) -> bool:
-    """Whether a subscription feeds a queue group, whose replicas hand over to each other."""
-    # `Feed` is the only subclass. Importing it would load the groups into every node.
-    return type(subscription) not in (Subscription, OrderedSubscription)
 
 
 @attrs.define(eq=False, repr=False)
@@ -58,7 +52,7 @@ class Undelivered:
 
     def _resumable(self, subscription: AnySubscription) -> list[HeldRange]:
         """Return what a subscription holds back only for messages that are on their way."""
-        if not isinstance(subscription, OrderedSubscription) or _is_feed(subscription):
+        if not isinstance(subscription, OrderedSubscription) or feeds_group(subscription):
             return []
         held = self._delivery.ordering.held_by(subscription)
         arrivals: dict[MemberKey, float] = {}
@@ -95,7 +89,7 @@ class Undelivered:
     def is_group_waiting(self) -> bool:
         """Whether a group waits for a key. Its replica may have no next process."""
         ordered = self._delivery.subscriptions.ordered()
-        return any(_is_feed(each) and self._delivery.keyless_offsets(each) for each in ordered)
+        return any(feeds_group(each) and self._delivery.keyless_offsets(each) for each in ordered)
 
     def _without_bookmark(self) -> list[AnySubscription]:
         """Return the open subscriptions that never get a stored message in the next process."""
@@ -104,7 +98,7 @@ class Undelivered:
             each
             for each in registry
             if self._has_store
-            and not _is_feed(each)
+            and not feeds_group(each)
             and not ((catch_up := registry.catch_up_for(each)) and catch_up.name)
         ]
 

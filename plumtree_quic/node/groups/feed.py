@@ -38,6 +38,8 @@ class Feed(OrderedSubscription):
         held_back: the parcels that wait for earlier ones.
     """
 
+    _feeds_group = True
+
     def __init__(
         self,
         end: Callable[[object], None],
