@@ -1,4 +1,4 @@
-"""Static types for the overloads of `subscriber` that take a `TypedTopic`."""
+"""Static types for the overloads of `subscriber`."""
 
 import datetime
 from collections.abc import Callable, Collection
@@ -30,9 +30,7 @@ class TypedDecorator(Protocol[_T]):
     def __call__(self, function: _S, /) -> _S: ...
 
 
-class ClientSubscriberOptions(TypedDict, total=False):
-    """The keyword arguments of a client's `subscriber`."""
-
+class _SubscriberOptions(TypedDict, total=False):
     own: bool
     order: Literal["unordered", "fifo"]
     since: datetime.datetime | float | None
@@ -46,7 +44,13 @@ class ClientSubscriberOptions(TypedDict, total=False):
     dead_letter: str | None
 
 
-class NodeSubscriberOptions(ClientSubscriberOptions, total=False):
+class ClientSubscriberOptions(_SubscriberOptions, total=False):
+    """The keyword arguments of a client's `subscriber`. A client cannot join a group."""
+
+    group: None
+
+
+class NodeSubscriberOptions(_SubscriberOptions, total=False):
     """The keyword arguments of `Node.subscriber`."""
 
     group: str | None

@@ -268,21 +268,7 @@ class Client:
 
     @overload
     def subscriber(
-        self,
-        topic: "MessageTopics | None" = None,
-        *,
-        own: bool = False,
-        order: Literal["unordered", "fifo"] = "unordered",
-        since: "datetime.datetime | float | None" = None,
-        ack: Literal["auto", "manual"] = "auto",
-        name: str = "default",
-        on_gap: Callable[[], object] | None = None,
-        concurrency: int = 1,
-        key: "KeyFunction | None" = None,
-        timeout: float | None = None,
-        retries: int = 0,
-        dead_letter: str | None = None,
-        group: None = None,
+        self, topic: "MessageTopics | None" = None, **options: "Unpack[ClientSubscriberOptions]"
     ) -> Callable[[_S], _S]: ...
 
     @overload
@@ -290,19 +276,7 @@ class Client:
         self,
         topic: "MessageTopics | None",
         function: _S,
-        *,
-        own: bool = False,
-        order: Literal["unordered", "fifo"] = "unordered",
-        since: "datetime.datetime | float | None" = None,
-        ack: Literal["auto", "manual"] = "auto",
-        name: str = "default",
-        on_gap: Callable[[], object] | None = None,
-        concurrency: int = 1,
-        key: "KeyFunction | None" = None,
-        timeout: float | None = None,
-        retries: int = 0,
-        dead_letter: str | None = None,
-        group: None = None,
+        **options: "Unpack[ClientSubscriberOptions]",
     ) -> _S: ...
 
     @overload
@@ -466,7 +440,7 @@ class Client:
 
     def request(
         self,
-        node_id: "NodeId | str",
+        node_id: "NodeId | str | Member",
         payload: Payload,
         timeout: float | None = None,
         *,
