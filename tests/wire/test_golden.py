@@ -4,8 +4,9 @@ import pytest
 
 from plumtree_quic import wire
 from plumtree_quic.errors import WireError
-from plumtree_quic.messages import DATAGRAM_TYPES, LANE_OF
+from plumtree_quic.messages import LANE_OF
 from plumtree_quic.messages.link import Lane
+from plumtree_quic.messages.membership import Ack, Ping
 from tests.rigs.wire_examples import DATAGRAMS, STREAMS, frames, golden, lane_of, read
 
 EXAMPLES = {**STREAMS, **DATAGRAMS}
@@ -36,7 +37,7 @@ def test_golden_bytes_decode_to_their_frame(name):
 def test_every_frame_type_has_golden_bytes():
     assert set(GOLDEN) == set(EXAMPLES)
     shown = {type(message) for messages in EXAMPLES.values() for message in messages}
-    assert shown == set(LANE_OF) | set(DATAGRAM_TYPES)
+    assert shown == set(LANE_OF) | {Ping, Ack}
 
 
 @pytest.mark.parametrize("name", STREAMS)
