@@ -21,7 +21,7 @@ from plumtree_quic.node.expiry import ca_expiries, crl_expiries
 from plumtree_quic.node.pubsub.delivery import Delivery
 from plumtree_quic.node.reload import Reloader
 from plumtree_quic.observe.callback_health import CallbackIssue
-from plumtree_quic.observe.catch_up import CatchUp
+from plumtree_quic.observe.catch_up import CatchUpMonitor
 from plumtree_quic.observe.health import (
     CONNECT_GRACE_S,
     UNREAD_S,
@@ -103,7 +103,7 @@ class NodeStatus:
     _partitions: PartitionDetector = attrs.field(factory=PartitionDetector)
     _replacements: Replacements = attrs.field(factory=Replacements)
     _newcomers: RecentNodes = attrs.field(factory=lambda: RecentNodes(CONNECT_GRACE_S))
-    _catch_up: CatchUp = attrs.field(factory=CatchUp)
+    _catch_up: CatchUpMonitor = attrs.field(factory=CatchUpMonitor)
     _links_up: int = 0
     _started_at: float = attrs.field(init=False)
     # Publishers that stopped waiting for this node, because it was too slow.

@@ -14,7 +14,7 @@ MIN_CATCH_UP_S = 3.0
 
 
 @attrs.define(eq=False, repr=False)
-class CatchUp:
+class CatchUpMonitor:
     """Tracks whether the node is catching up, and sorts the delivered bundles accordingly.
 
     Attributes:

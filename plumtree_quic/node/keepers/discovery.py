@@ -35,10 +35,10 @@ from plumtree_quic.node.supervisor import SupervisedTask
 if TYPE_CHECKING:
     from plumtree_quic.messages.keepers import Declaration, Shape
     from plumtree_quic.node.keepers.acceptance import Acceptance
-    from plumtree_quic.node.keepers.admission import Admission
     from plumtree_quic.node.keepers.failed_jobs import FailedJobs
     from plumtree_quic.node.keepers.keeper import Keeper
     from plumtree_quic.node.keepers.notices import Notices
+    from plumtree_quic.node.keepers.outbox_limit import OutboxLimit
     from plumtree_quic.node.siblings import Siblings
     from plumtree_quic.proto.keepers.directory import Advertisers, Candidate
     from plumtree_quic.store.outbox import OutboxContents
@@ -75,7 +75,7 @@ class Discovery:
 
     Args:
         ledgers, contents: what the store has recovered, or None for an empty outbox.
-        set_admission: installs the check that raises OutboxFull.
+        set_outbox_limit: installs the check that raises OutboxFull.
     """
 
     _state: NodeState
@@ -86,7 +86,7 @@ class Discovery:
     _config: PlumtreeConfig
     _ledgers: Mapping[str, bytes]
     _contents: OutboxContents | None
-    _set_admission: Callable[[Admission], None]
+    _set_outbox_limit: Callable[[OutboxLimit], None]
     keeper: Keeper | None = None
     adoption: Adoption | None = None
     has_published: bool = False
@@ -94,7 +94,7 @@ class Discovery:
     _notices: Notices | None = None
     # For each group whose replicas have all left or failed, the warning to log, or "" once it was.
     _deserted: dict[str, str] = attrs.field(factory=dict)
-    _is_admitting: bool = False
+    _has_outbox_limit: bool = False
     _advertised: set[str] = attrs.field(factory=set)
     _timer: asyncio.TimerHandle | None = None
 
@@ -105,23 +105,23 @@ class Discovery:
             self._start_notices().restore(self._contents.values)
         if self._ledgers or self._contents:
             self._start_keeper()
-            self._begin_admission()
+            self._apply_declarations()
         for declaration in declarations:
             self.declare(declaration)
 
     def declare(self, declaration: Declaration) -> None:
         """See `Node.keep_for`."""
         self._start_keeper().declare(declaration)
-        self._begin_admission()
+        self._apply_declarations()
 
-    def _begin_admission(self) -> None:
+    def _apply_declarations(self) -> None:
         """Limit declared work, and tell replicas that they can leave it here when they are full."""
         from plumtree_quic.messages.groups import OUTBOX_PREFIX
 
         assert self.keeper is not None
-        if self.keeper.directory.declared and not self._is_admitting:
-            self._is_admitting = True
-            self._set_admission(self.keeper.work_admission)
+        if self.keeper.directory.declared and not self._has_outbox_limit:
+            self._has_outbox_limit = True
+            self._set_outbox_limit(self.keeper.outbox_limit)
         for name in sorted(self.keeper.directory.declared.keys() - self._advertised):
             self._advertised.add(name)
             try:

@@ -23,13 +23,13 @@ from plumtree_quic.errors import ConfigError, LocalProtocolError, PlumtreeError,
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keepers import DROPPED_SINCE_MINOR, Answer, Declaration, Offer
-from plumtree_quic.node.keepers.admission import Admission
 from plumtree_quic.node.keepers.archive import Archive
 from plumtree_quic.node.keepers.courier import Courier
 from plumtree_quic.node.keepers.failed_jobs import FailedJobs
 from plumtree_quic.node.keepers.holdings import Holdings
 from plumtree_quic.node.keepers.inquiries import Inquiries
 from plumtree_quic.node.keepers.keeper_health import KeeperHealth
+from plumtree_quic.node.keepers.outbox_limit import OutboxLimit
 from plumtree_quic.node.keepers.own_streams import OwnStreams
 from plumtree_quic.node.keepers.saved_ledgers import SavedLedgers
 from plumtree_quic.node.rpc.requests import OutgoingRequest, Requests
@@ -100,7 +100,7 @@ class Keeper:
             # The limit allows for skew, and the publisher's clock can be ahead as well.
             max_age_s=max_message_age_s(config, store) + 2 * CLOCK_SKEW_S,
         )
-        self.work_admission = Admission(self._local_id, directory, self.holdings)
+        self.outbox_limit = OutboxLimit(self._local_id, directory, self.holdings)
         self.failed_jobs = FailedJobs(directory, self.holdings, check_running, self.save_now)
         self._started_at = time.monotonic()
         self.health = KeeperHealth(

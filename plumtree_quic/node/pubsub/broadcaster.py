@@ -40,7 +40,7 @@ from plumtree_quic.observe.publish_stall import Bottleneck, PublishStall
 from plumtree_quic.security.policy import Policy
 
 if TYPE_CHECKING:
-    from plumtree_quic.node.keepers.admission import Admission
+    from plumtree_quic.node.keepers.outbox_limit import OutboxLimit
     from plumtree_quic.node.tracing import Spans
 
 _T = TypeVar("_T")
@@ -57,7 +57,7 @@ class Broadcaster:
     Attributes:
         join_buffer: buffers broadcasts while the node is joining.
         after_send: a test hook, awaited before a broadcast returns.
-        work_admission: raises OutboxFull for declared work that does not fit, if there is any.
+        outbox_limit: raises OutboxFull for declared work that does not fit, if there is any.
         reject_reason: why peers would reject this node's signatures, or "" if they would not.
         stall: tracks how long publishing has been blocked.
         publisher: set by `start`. It does not check that the node is running.
@@ -68,7 +68,7 @@ class Broadcaster:
     _spans: "Spans | None"  # None if tracing is off
     join_buffer: JoinBuffer | None = None
     after_send: Callable[[], Awaitable[None]] | None = None
-    work_admission: "Admission | None" = None
+    outbox_limit: "OutboxLimit | None" = None
     reject_reason: str = ""
     stall: PublishStall = attrs.field(factory=PublishStall)
     # Validated topics that `_policy` allows this node to publish to.
@@ -138,9 +138,9 @@ class Broadcaster:
         send = self._send if self._spans is None else self._send_traced
         if ignores_drain:
             send = partial(send, ignores_drain=True)
-        if self.work_admission is not None:
+        if self.outbox_limit is not None:
             self._check_sendable(self._state.driver_for_broadcast(ignores_drain), payloads, topic)
-            send = partial(_send_admitted, self.work_admission, send)
+            send = partial(_send_admitted, self.outbox_limit, send)
         provenance = None
         if source is not None:
             self._state.driver()  # raises if the node is not running
@@ -385,7 +385,7 @@ class Broadcaster:
 
 
 async def _send_admitted(
-    admission: "Admission",
+    limit: "OutboxLimit",
     send: Callable[..., Awaitable[Receipt]],
     payloads: Sequence[bytes],
     topic: str,
@@ -395,7 +395,7 @@ async def _send_admitted(
     on_sequenced: OnSequenced | None,
     provenance: Provenance | None,
 ) -> Receipt:
-    with admission.reserve(topic, payloads, headers, on_sequenced) as on_queued:
+    with limit.reserve(topic, payloads, headers, on_sequenced) as on_queued:
         return await send(payloads, topic, trace_context, headers, timeout_s, on_queued, provenance)
 
 

@@ -40,7 +40,7 @@ from plumtree_quic.messages.direct import CallPayload, Direct, DirectKind, Rejec
 from plumtree_quic.messages.link import Feature
 from plumtree_quic.node.callbacks import check_reply, encode_failure
 from plumtree_quic.node.rpc.builtins import Builtin, Builtins
-from plumtree_quic.node.rpc.jobs import CallerState, Handler, Job, Request
+from plumtree_quic.node.rpc.jobs import CallerState, Handler, IncomingRequest, Request
 from plumtree_quic.node.rpc.scheduler import Scheduler
 from plumtree_quic.observe.callback_health import CallbackIssue, CallbackMonitor
 from plumtree_quic.observe.calls import CallStats
@@ -105,9 +105,9 @@ class Handlers:
     _is_closed: bool = False
     _handlers: dict[str, Handler] = attrs.field(factory=dict)
     # Requests whose callers are still waiting, keyed by (caller, sequence number).
-    _jobs: dict[tuple[NodeId, int], Job] = attrs.field(factory=dict)
+    _jobs: dict[tuple[NodeId, int], IncomingRequest] = attrs.field(factory=dict)
     _counters: _Counters = attrs.field(factory=_Counters)
-    _timer: ExpiryTimer[tuple[NodeId, int], Job] = attrs.field(init=False)
+    _timer: ExpiryTimer[tuple[NodeId, int], IncomingRequest] = attrs.field(init=False)
     _builtins: Builtins = attrs.field(init=False)
     scheduler: Scheduler = attrs.field(init=False)
 
@@ -278,7 +278,9 @@ class Handlers:
             self._counters.requests_refused += 1
         self._transport.try_send(peer, Direct(DirectKind.REFUSAL, seq, wire.pack_refusal(reason)))
 
-    def _accept(self, handler: Handler, peer: NodeId, seq: int, call: CallPayload) -> Job:
+    def _accept(
+        self, handler: Handler, peer: NodeId, seq: int, call: CallPayload
+    ) -> IncomingRequest:
         now = time.monotonic()
         caller_state = CallerState()
         request: Any = _RequestDraft()
@@ -290,7 +292,7 @@ class Handlers:
         request._asker = caller_state
         request.__class__ = Request
         deadline = self._transport.loop.time() + call.timeout_s
-        job = Job(handler, seq, request, caller_state, deadline, call.timeout_s, now)
+        job = IncomingRequest(handler, seq, request, caller_state, deadline, call.timeout_s, now)
         self._jobs[peer, seq] = job
         self._timer.add(deadline)
         if call.trace and self._spans is not None:
@@ -307,14 +309,14 @@ class Handlers:
         self._reject(longest[-1], RejectReason.BUSY)
         return True
 
-    def _receive_pieces(self, job: Job, size: int) -> None:
+    def _receive_pieces(self, job: IncomingRequest, size: int) -> None:
         caller = job.request.origin
         job.transfer = transfer = self._transport.receive_large(caller, False, job.seq, size)
         assert transfer is not None  # `on_call` has already ruled out a duplicate.
         self.scheduler.queue_upload(job)
         transfer.payload.add_done_callback(lambda payload: self._on_payload(job, payload))
 
-    def _on_payload(self, job: Job, future: asyncio.Future[bytes | None]) -> None:
+    def _on_payload(self, job: IncomingRequest, future: asyncio.Future[bytes | None]) -> None:
         payload = future.result()
         if job.caller_state.is_gone:
             return
@@ -325,12 +327,12 @@ class Handlers:
         job.request = attrs.evolve(job.request, payload=payload)
         self.scheduler.start_or_queue(job)
 
-    def _release_memory(self, job: Job) -> None:
+    def _release_memory(self, job: IncomingRequest) -> None:
         if job.transfer is not None:
             self._transport.release(job.transfer)
             job.transfer = None
 
-    def _start(self, job: Job) -> None:
+    def _start(self, job: IncomingRequest) -> None:
         if job.transfer is not None:
             self._release_memory(job)
         handler = job.handler
@@ -355,13 +357,15 @@ class Handlers:
         job.call = context[current_call]
 
     def _start_task(
-        self, job: Job, context: Context, function: Callable[[Request], Any]
+        self, job: IncomingRequest, context: Context, function: Callable[[Request], Any]
     ) -> asyncio.Task[None]:
         job.future = task = self._transport.loop.create_task(self._run(job, context, function))
         task.add_done_callback(self._on_canceled_before_start)
         return task
 
-    async def _run(self, job: Job, context: Context, function: Callable[[Request], Any]) -> None:
+    async def _run(
+        self, job: IncomingRequest, context: Context, function: Callable[[Request], Any]
+    ) -> None:
         """Call an async handler and respond. A done callback would respond one iteration later."""
         if not isinstance(job.future, asyncio.Task):
             await asyncio.sleep(0)  # An eager task factory runs this before `_start_task` returns.
@@ -380,7 +384,7 @@ class Handlers:
         self._on_outcome(job, None, asyncio.CancelledError())
 
     def _on_thread_done(
-        self, job: Job, context: Context, future: asyncio.Future[CallOutcome]
+        self, job: IncomingRequest, context: Context, future: asyncio.Future[CallOutcome]
     ) -> None:
         result, error = (None, asyncio.CancelledError()) if future.cancelled() else future.result()
         if is_awaitable(result) and not job.caller_state.is_gone:
@@ -390,7 +394,7 @@ class Handlers:
         else:
             self._on_outcome(job, result, error)
 
-    def _reject(self, job: Job, reason: RejectReason) -> None:
+    def _reject(self, job: IncomingRequest, reason: RejectReason) -> None:
         del self._jobs[job.request.origin, job.seq]
         is_failure = reason is not RejectReason.RECALLED
         if is_failure:
@@ -404,7 +408,9 @@ class Handlers:
         elif job.span is not None:
             job.span.end()
 
-    def _on_outcome(self, job: Job, result: object, error: BaseException | None) -> None:
+    def _on_outcome(
+        self, job: IncomingRequest, result: object, error: BaseException | None
+    ) -> None:
         if type(result) is not bytes:
             discard(result)
         latency_s = time.monotonic() - job.arrived_at
@@ -446,7 +452,9 @@ class Handlers:
             job.future.add_done_callback(lambda _: self._release_unsent(job, unsent_bytes))
         self._release_slot(job)
 
-    async def _respond_later(self, job: Job, response: Direct, *, is_large: bool) -> None:
+    async def _respond_later(
+        self, job: IncomingRequest, response: Direct, *, is_large: bool
+    ) -> None:
         caller = job.request.origin
         with contextlib.suppress(PlumtreeError):
             await self._transport.wait_writable(caller)
@@ -456,7 +464,7 @@ class Handlers:
                 self._transport.try_send(caller, response)
             self._finish_answered(job)
 
-    def _needs_pieces(self, job: Job, size: int) -> bool:
+    def _needs_pieces(self, job: IncomingRequest, size: int) -> bool:
         """Return whether to send a large reply in pieces. Raises if the caller lacks support."""
         caller = job.request.origin
         if not self._transport.has_feature(caller, Feature.PIECES):
@@ -466,13 +474,13 @@ class Handlers:
             )
         return caller != self._transport.local_id
 
-    def _finish_answered(self, job: Job) -> None:
+    def _finish_answered(self, job: IncomingRequest) -> None:
         del self._jobs[job.request.origin, job.seq]
         self._counters.requests_answered += 1
         if job.span is not None:
             job.span.end()
 
-    def _record_error(self, job: Job, error: BaseException) -> None:
+    def _record_error(self, job: IncomingRequest, error: BaseException) -> None:
         if job.span is not None:
             job.span.fail(error)
         if isinstance(error, RejectedPayload):
@@ -490,7 +498,7 @@ class Handlers:
                 "handler %s failed; continuing", job.handler.label, exc_info=error, extra=extra
             )
 
-    def _release_slot(self, job: Job) -> None:
+    def _release_slot(self, job: IncomingRequest) -> None:
         if job.overdue_timer is not None:
             job.overdue_timer.cancel()
             job.handler.overdue.discard(job)
@@ -498,20 +506,20 @@ class Handlers:
         if job.handler.waiting.size or job.handler.watchers:
             self.scheduler.start_waiting(job.handler)
 
-    def _release_unsent(self, job: Job, size: int) -> None:
+    def _release_unsent(self, job: IncomingRequest, size: int) -> None:
         job.handler.unsent.remove(job.request.origin, job)
         job.handler.unsent_bytes -= size
         self.scheduler.start_waiting(job.handler)
 
     # --- abandoned requests -----------------------------------------------------------------------
 
-    def _expire(self, job: Job) -> None:
+    def _expire(self, job: IncomingRequest) -> None:
         if job.queue is not job.handler.arriving:
             extra = {"event": "handler.late", "peer": job.request.origin}
             logger.info("handler %s exceeded the caller's deadline", job.handler.label, extra=extra)
         self._abandon(job)
 
-    def _abandon(self, job: Job, *, cancel: bool = True) -> None:
+    def _abandon(self, job: IncomingRequest, *, cancel: bool = True) -> None:
         """Drop a request whose caller stopped waiting, and cancel its handler if possible."""
         del self._jobs[job.request.origin, job.seq]
         self._counters.requests_abandoned += 1
@@ -527,7 +535,7 @@ class Handlers:
         if cancel and isinstance(job.future, asyncio.Task):
             job.future.cancel()
 
-    def _report_overdue(self, job: Job) -> None:
+    def _report_overdue(self, job: IncomingRequest) -> None:
         handler = job.handler
         handler.overdue.add(job)
         self._counters.handlers_overdue += 1

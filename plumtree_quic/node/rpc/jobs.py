@@ -100,12 +100,12 @@ class Handler:
     threads: DaemonThreadPool | None
     health: CallbackMonitor
     max_unsent_bytes: int
-    running: set["Job"] = attrs.field(factory=set)
-    waiting: CallerQueue["Job"] = attrs.field(factory=CallerQueue)
-    arriving: CallerQueue["Job"] = attrs.field(factory=CallerQueue)
-    unsent: CallerQueue["Job"] = attrs.field(factory=CallerQueue)
+    running: set["IncomingRequest"] = attrs.field(factory=set)
+    waiting: CallerQueue["IncomingRequest"] = attrs.field(factory=CallerQueue)
+    arriving: CallerQueue["IncomingRequest"] = attrs.field(factory=CallerQueue)
+    unsent: CallerQueue["IncomingRequest"] = attrs.field(factory=CallerQueue)
     unsent_bytes: int = 0
-    overdue: set["Job"] = attrs.field(factory=set)
+    overdue: set["IncomingRequest"] = attrs.field(factory=set)
     watchers: dict[NodeId, int] = attrs.field(factory=dict)
     history: CallHistory = attrs.field(factory=CallHistory)
     queued_since: float = 0.0
@@ -150,7 +150,7 @@ class Handler:
 
 
 @structs.define(eq=False)
-class Job:
+class IncomingRequest:
     """One request, from its arrival until its response is sent.
 
     Attributes:
@@ -179,7 +179,7 @@ class Job:
     future: asyncio.Future[CallOutcome] | asyncio.Task[None] | None = None
     call: UserCall | None = None
     transfer: "IncomingTransfer | None" = None
-    queue: CallerQueue["Job"] | None = None
+    queue: CallerQueue["IncomingRequest"] | None = None
     queue_timer: asyncio.TimerHandle | None = None
     overdue_timer: asyncio.TimerHandle | None = None
     span: "OpenSpan | None" = None
@@ -197,7 +197,7 @@ class Job:
             if self.future is None:  # it never runs, so there will be no outcome to measure
                 self.handler.stats.latency.observe(time.monotonic() - self.arrived_at)
 
-    def move_to(self, queue: CallerQueue["Job"] | None) -> None:
+    def move_to(self, queue: CallerQueue["IncomingRequest"] | None) -> None:
         """Leave the current queue, if any, and join `queue`."""
         if self.queue is not None:
             self.queue.remove(self.request.origin, self)

@@ -14,7 +14,7 @@ from plumtree_quic import wire
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.direct import Direct, DirectKind, RejectReason
 from plumtree_quic.messages.link import Feature
-from plumtree_quic.node.rpc.jobs import Handler, Job
+from plumtree_quic.node.rpc.jobs import Handler, IncomingRequest
 from plumtree_quic.node.rpc.shedding import UPLOAD_SHARE, longest_wait_s
 
 if TYPE_CHECKING:
@@ -42,13 +42,13 @@ class Scheduler:
     _transport: "RpcTransport"
     _authorization: "Authorization"
     _handlers: Mapping[str, Handler]
-    _jobs: Mapping[tuple[NodeId, int], Job]
-    _start: Callable[[Job], None]
-    _reject: Callable[[Job, RejectReason], None]
+    _jobs: Mapping[tuple[NodeId, int], IncomingRequest]
+    _start: Callable[[IncomingRequest], None]
+    _reject: Callable[[IncomingRequest, RejectReason], None]
     is_paused: bool = False
     is_leaving: bool = False
 
-    def start_or_queue(self, job: Job) -> None:
+    def start_or_queue(self, job: IncomingRequest) -> None:
         """Start a request that has arrived in full, or queue it."""
         handler = job.handler
         if self._can_start(handler, job.request.origin):
@@ -71,7 +71,7 @@ class Scheduler:
     def _can_start(self, handler: Handler, caller: NodeId) -> bool:
         return not self.is_paused and handler.has_slot_for(caller)
 
-    def _report_queued(self, job: Job, upload_s: float) -> None:
+    def _report_queued(self, job: IncomingRequest, upload_s: float) -> None:
         """Let the caller move the request, and reject it in time if no slot becomes free."""
         caller = job.request.origin
         loop = self._transport.loop
@@ -79,7 +79,7 @@ class Scheduler:
         if has_time_to_move and self._transport.has_feature(caller, Feature.REROUTING):
             self._transport.try_send(caller, Direct(DirectKind.QUEUED, job.seq, b""))
 
-    def queue_upload(self, job: Job) -> None:
+    def queue_upload(self, job: IncomingRequest) -> None:
         """Queue a large request until it has arrived. Uploads begin in order, as memory permits."""
         assert job.transfer is not None
         job.move_to(job.handler.arriving)
@@ -87,7 +87,7 @@ class Scheduler:
             job.transfer.yields_at = self._transport.loop.time() + UPLOAD_SHARE * job.timeout_s
             self._schedule_shed(job)
 
-    def _schedule_shed(self, job: Job) -> float:
+    def _schedule_shed(self, job: IncomingRequest) -> float:
         """Shed a request if it is still queued when its time is up, and return that time."""
         caller = job.request.origin
         job.rtt_s = self._transport.rtt_s(caller)
@@ -97,7 +97,7 @@ class Scheduler:
             job.queue_timer = self._transport.loop.call_at(sheds_at, self._shed, job)
         return sheds_at
 
-    def _shed(self, job: Job) -> None:
+    def _shed(self, job: IncomingRequest) -> None:
         caller = job.request.origin
         logger.info(
             "handler %s shed a request that ran out of time in its queue",
@@ -114,7 +114,7 @@ class Scheduler:
         if handler.watchers and not handler.is_full:
             self._report_free_slots(handler)
 
-    def _choose(self, handler: Handler) -> Job | None:
+    def _choose(self, handler: Handler) -> IncomingRequest | None:
         """Return the queued request that gets the next slot, or None if none may start."""
         now = self._transport.loop.time()
         estimate = handler.history.estimate(now)
@@ -125,7 +125,7 @@ class Scheduler:
             at_risk.append(job)
         return max(at_risk, key=lambda job: job.deadline, default=None)
 
-    def _start_delayed(self, job: Job) -> None:
+    def _start_delayed(self, job: IncomingRequest) -> None:
         job.move_to(None)
         job.waited_s = time.monotonic() - job.arrived_at
         self._start(job)

@@ -16,7 +16,7 @@ from plumtree_quic.wire import MAX_PAYLOAD_BYTES
 
 
 @attrs.define(eq=False, repr=False)
-class Admission:
+class OutboxLimit:
     """Reserves room for each broadcast, so that concurrent ones cannot all take the same."""
 
     _local_id: NodeId
