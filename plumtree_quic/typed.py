@@ -7,10 +7,11 @@ type: a payload names no class, and nothing is unpickled.
 
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import Any, TypeVar, overload
 
 from plumtree_quic.api.message import Message
 from plumtree_quic.api.payloads.codecs import codec_for
+from plumtree_quic.api.request import Request
 from plumtree_quic.api.typed_functions import (
     read_parameters,
     resolve,
@@ -22,13 +23,10 @@ from plumtree_quic.concurrency.user_code import name_of, registered, signature_o
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
 
-if TYPE_CHECKING:
-    from plumtree_quic.node.rpc.jobs import Request
-
 __all__ = ["TypedHandler", "TypedTopic", "decode", "encode", "typed"]
 
 _T = TypeVar("_T")
-_Item = TypeVar("_Item", bound="Message | Request")
+_Item = TypeVar("_Item", bound=Message | Request)
 
 
 def encode(value: object, kind: object = None) -> bytes:
@@ -72,9 +70,9 @@ def decode(payload: bytes, kind: object) -> Any:
 @overload
 def typed(  # type: ignore[overload-overlap]
     function: Callable[[Any], Awaitable[object]],
-) -> "Callable[[Message | Request], Coroutine[Any, Any, bytes]]": ...
+) -> Callable[[Message | Request], Coroutine[Any, Any, bytes]]: ...
 @overload
-def typed(function: Callable[[Any], object]) -> "Callable[[Message | Request], bytes]": ...
+def typed(function: Callable[[Any], object]) -> Callable[[Message | Request], bytes]: ...
 @overload
 def typed(  # type: ignore[overload-overlap]
     function: Callable[[Any, _Item], Awaitable[object]],

@@ -16,6 +16,7 @@ LOCAL_PATH = re.compile(r"(?<![\w.>-])(/(home|root|Users|work|tmp/venv)/\w|[A-Z]
 # Every match of LOCAL_PATH contains one of these, which are much faster to search for.
 LOCAL_PATH_HINTS = (*(f"/{name}/" for name in ("home", "root", "Users", "work", "venv")), ":\\\\")
 PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----\s*[A-Za-z0-9+/=]{16}")
+ABOVE_API = re.compile(r"plumtree_quic(\.| import .*\b)(node|client|driver|Node|\w*Client)\b")
 MAX_POSITIONAL_ARGUMENTS = 7
 # These take any number of values, which have no names.
 VARIADIC_FUNCTIONS = {"_add_row", "max", "min", "pack"}
@@ -65,6 +66,17 @@ def test_architecture_page_lists_every_package_and_only_existing_files():
     assert sorted((packages | root_modules()) - {"./"} - named) == []
     missing = [name for name in named if not (PACKAGE / name).exists()]
     assert sorted(name for name in missing if not (ROOT / name).exists()) == []
+
+
+def test_api_package_does_not_import_its_users_even_for_annotations():
+    """The import contracts ignore imports under TYPE_CHECKING."""
+    found = [
+        f"{path.relative_to(ROOT)}:{node.lineno}"
+        for path in (PACKAGE / "api").rglob("*.py")
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Import | ast.ImportFrom) and ABOVE_API.search(ast.unparse(node))
+    ]
+    assert sorted(found) == []
 
 
 def test_long_argument_lists_use_keywords():

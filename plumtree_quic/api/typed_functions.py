@@ -6,15 +6,13 @@ import inspect
 import re
 import typing
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from plumtree_quic.api.message import Message
 from plumtree_quic.api.payloads.type_hints import members_of
+from plumtree_quic.api.request import Request
 from plumtree_quic.concurrency.user_code import is_awaitable, name_of, signature_of
 from plumtree_quic.errors import ConfigError, InvalidPayload, RejectedPayload
-
-if TYPE_CHECKING:
-    from plumtree_quic.node.rpc.jobs import Request
 
 # An attribute of each wrapper. `functools.wraps` copies it to any decorator around that.
 _DECODES = "_plumtree_quic_decodes"
@@ -28,7 +26,7 @@ def with_decoding(
 ) -> Callable[[Any], Any]:
     """Return a function that calls `function` with the value in a `Message` or `Request`."""
 
-    def call(item: "Message | Request") -> Any:
+    def call(item: Message | Request) -> Any:
         try:
             value = decode(item.payload)
         except InvalidPayload as error:
@@ -39,7 +37,7 @@ def with_decoding(
             return function(value, **{item_parameter.name: item})
         return function(value, item)
 
-    def reply(item: "Message | Request", result: object) -> bytes:
+    def reply(item: Message | Request, result: object) -> bytes:
         if isinstance(result, bytes):
             return result
         try:
@@ -49,13 +47,13 @@ def with_decoding(
                 return b""  # nothing reads a subscriber's result, so it must not cause a retry
             raise
 
-    async def reply_later(item: "Message | Request", result: Awaitable[object]) -> bytes:
+    async def reply_later(item: Message | Request, result: Awaitable[object]) -> bytes:
         return reply(item, await result)
 
-    async def on_loop(item: "Message | Request") -> bytes:
+    async def on_loop(item: Message | Request) -> bytes:
         return reply(item, await call(item))
 
-    def in_thread(item: "Message | Request") -> object:
+    def in_thread(item: Message | Request) -> object:
         result = call(item)
         return reply_later(item, result) if is_awaitable(result) else reply(item, result)
 

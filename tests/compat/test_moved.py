@@ -1,7 +1,9 @@
 """Modules that have moved since release 0.1.0 can still be imported by their old names."""
 
 import importlib
+import pickle
 import sys
+import typing
 
 import pytest
 
@@ -39,6 +41,16 @@ def test_moved_names_are_the_public_objects():
     with pytest.warns(DeprecationWarning, match="has moved"):
         found = importlib.import_module("plumtree_quic.subscription")
     assert found.Message is plumtree_quic.Message
+
+
+def test_request_that_was_pickled_in_its_old_module_still_loads():
+    request = plumtree_quic.Request(b"coffee", headers={"size": "large"})
+    # Protocol 2 has no length prefix before a module name.
+    pickled = pickle.dumps(request, 2).replace(b".api.request\n", b".node.rpc.jobs\n")
+    assert b".node.rpc.jobs" in pickled
+    loaded = pickle.loads(pickled)
+    assert (loaded, loaded.time_left) == (request, request.time_left)
+    assert typing.get_type_hints(type(loaded))["origin"] is plumtree_quic.NodeId
 
 
 def test_unknown_module_still_fails_to_import():

@@ -16,6 +16,7 @@ import attrs
 
 import plumtree_quic
 from plumtree_quic import system
+from plumtree_quic.api.request import Request
 from plumtree_quic.cli.bench.cleanup import supervise
 from plumtree_quic.cli.bench.sender import KillHook, Sender
 from plumtree_quic.cli.bench.tally import STALL_TIMEOUT_S, Sent, Tally
@@ -25,7 +26,6 @@ from plumtree_quic.errors import ConfigError, PlumtreeError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.node import Delegate, Node
 from plumtree_quic.node.node import lifecycle_of
-from plumtree_quic.node.rpc.jobs import Request
 from plumtree_quic.security.pki.credentials import QuicConfig
 from plumtree_quic.security.pki.diagnostics import describe_key
 from plumtree_quic.security.policy import Policy

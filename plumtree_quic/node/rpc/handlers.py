@@ -18,6 +18,7 @@ import attrs
 
 from plumtree_quic import structs, wire
 from plumtree_quic.api.failures import Failures
+from plumtree_quic.api.request import CallerState, Request
 from plumtree_quic.concurrency.expiry import ExpiryTimer
 from plumtree_quic.concurrency.stepping import Stepper
 from plumtree_quic.concurrency.threads import DaemonThreadPool
@@ -40,7 +41,7 @@ from plumtree_quic.messages.direct import CallPayload, Direct, DirectKind, Rejec
 from plumtree_quic.messages.link import Feature
 from plumtree_quic.node.callbacks import check_reply, encode_failure
 from plumtree_quic.node.rpc.builtins import Builtin, Builtins
-from plumtree_quic.node.rpc.jobs import CallerState, Handler, IncomingRequest, Request
+from plumtree_quic.node.rpc.jobs import Handler, IncomingRequest
 from plumtree_quic.node.rpc.scheduler import Scheduler
 from plumtree_quic.observe.callback_health import CallbackIssue, CallbackMonitor
 from plumtree_quic.observe.calls import CallStats
