@@ -189,6 +189,9 @@ class Client:
         The local node counts as the publisher, so `Node.subscribe` on that node receives the
         message only with own=True. If the client has a tracer, `trace` defaults to the current
         span.
+
+        If the node has declared a group for `topic` and its outbox is full, the call raises
+        OutboxFull and sends nothing.
         """
         operation = self._calls.broadcast(payload, topic, headers, trace)
         return self._receipt_class(self, self._run(operation, timeout))
