@@ -1,1 +1,59 @@
-"""Decides where the history of a new or restarted node starts."""
+"""Decides where the history of a new or restarted node starts.
+
+The table shows what a subscriber receives if it is registered before its node starts. Each cell
+gives the deciding mechanism, what can repeat or be lost, and its tests.
+
+          No store                      Memory store                  Disk store
+--------  ----------------------------  ----------------------------  ----------------------------
+First     The baseline. Earlier         As without a store, but       As with a memory store. The
+join      messages are skipped, unless  `since=` can fetch the        store records the join, so
+          their publisher is still      skipped messages. [1]         later processes take no
+          joining too. [1]                                            baseline. [1]
+
+Graceful  The baseline, minus the       As without a store, but the   The store and the bookmark.
+restart   outage, plus the checkpoint.  node sends no checkpoint, so  Peers supply what the store
+          The last messages can         more can repeat if it or a    has not seen. A message
+          repeat. None is lost, within  peer was catching up. [2, 3]  repeats only if it follows
+          the limits below. [2, 3, 5]                                 the bookmark or awaits an
+                                                                      acknowledgment. [2, 3]
+
+Crash     The baseline, minus the       As without a store, because   The store. Peers supply what
+          outage. A few seconds' worth  the contents are gone,        it has not seen. Unfinished
+          can repeat, or more if the    including the messages that   messages are lost, unless
+          node was behind. Older        await an acknowledgment.      ack="manual" redelivers
+          unfinished messages are       [2, 4]                        them. [2, 4]
+          lost. [2, 4]
+
+A node recovers only what its peers still retain. Without a disk store, it must also return within
+`message_cache_ttl`, or it is treated as new. A graceful restart assumes that the subscribers finish
+their backlog in time, and that a peer hears the leave. docs/failure-modes.md lists the rare cases.
+
+A `MemoryStore` object that is reused keeps its contents, so its node starts as if from a disk.
+
+The mechanisms:
+
+- The baseline is the set of messages to skip (baseline.py). The first neighbor supplies it
+  (first_sync.py), and large messages that were in transit are taken out (split_messages.py).
+- The outage is the time for which peers think that the node has missed messages (restart.py). It
+  starts earlier if the node had not confirmed that it was caught up (../sync/confirmations.py).
+- The checkpoint corrects that estimate with what the node has delivered (checkpoints.py). It cannot
+  replace the estimate, because a crashed node sends none and older peers keep none.
+- The bookmark is the store offset at which the subscribers stopped (node/pubsub/bookmark.py).
+- A leaving node moves the bookmark, or the start of its outage, back to any message that is
+  incomplete, lacks a key or is held back (node/undelivered.py). Later messages can then repeat.
+
+These modules decide what the node reports, or what its groups run:
+
+- node/pubsub/absence.py triggers `on_gap` after an absence that may have hidden a loss.
+- driver/past_epochs.py lets a FIFO subscription notice a gap at the end of an earlier epoch.
+- driver/reported_gaps.py saves the reported gaps in the store, so that they are reported only once.
+- node/groups/history.py makes a new replica leave a declared group's earlier jobs to the keepers.
+
+The tests are in tests/node/pubsub/. The first four are in test_restart_table.py.
+
+1. test_first_join_skips_history_unless_it_is_requested
+2. test_restarted_node_gets_what_it_missed
+3. test_message_that_arrives_during_the_shutdown_goes_to_the_next_process
+4. test_unfinished_message_survives_a_crash_only_on_disk_with_manual_ack
+5. test_checkpoints.py
+"""
