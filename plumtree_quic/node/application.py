@@ -42,23 +42,23 @@ class ApplicationStatus:
 
     def kept_groups(self) -> list[KeptGroupStats]:
         """Return the state of the durable groups for which the node keeps messages."""
-        keeper = self._lifecycle.running().discovery.keeper
+        keeper = self._lifecycle.running().groups.discovery.keeper
         return [] if keeper is None else keeper.health.group_stats()
 
     def kept_jobs(self) -> dict[str, dict[str, object]]:
         """Return the IDs of the jobs that `kept_groups` counts, by group."""
-        if (keeper := self._lifecycle.running().discovery.keeper) is None:
+        if (keeper := self._lifecycle.running().groups.discovery.keeper) is None:
             return {}
         return {each.name: keeper.failed_jobs.job_ids(each) for each in self.kept_groups()}
 
     def last_kept_groups(self) -> list[KeptGroupStats]:
         """Like `kept_groups`, but thread-safe, and up to a second old."""
-        keeper = self._lifecycle.running().discovery.keeper
+        keeper = self._lifecycle.running().groups.discovery.keeper
         return [] if keeper is None else keeper.health.last_stats
 
     def outboxes(self) -> dict[str, str]:
         """See `Siblings.outboxes`. Thread-safe, and a few seconds old."""
-        adoption = self._lifecycle.running().discovery.adoption
+        adoption = self._lifecycle.running().groups.discovery.adoption
         return {} if adoption is None else adoption.outboxes
 
     def maps(self) -> list[MapStats]:

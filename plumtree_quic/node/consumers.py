@@ -14,7 +14,6 @@ import attrs
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.signed import Bundle
-from plumtree_quic.node.groups.registry import Groups
 from plumtree_quic.node.keepers.discovery import Discovery
 from plumtree_quic.node.pubsub.bookmark import BOOKMARK_NAME
 from plumtree_quic.node.pubsub.delivery import Delivery
@@ -36,7 +35,7 @@ class Consumers:
 
     _driver: Driver
     _delivery: Delivery
-    _groups: Groups
+    _groups: Iterable[Group]
     _discovery: Discovery
     _store: MessageStore | None
     # Whether all that a group has seen of a stream was declared for it, oldest first.

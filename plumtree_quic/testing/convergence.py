@@ -100,8 +100,9 @@ def _busy_subscribers(node: Node) -> list[str]:
     lifecycle = lifecycle_of(node)
     names = []
     if (parts := lifecycle.parts) is not None:
-        parts.discovery.scan()
-        names = parts.discovery.keeper.busy_names() if parts.discovery.keeper else []
+        discovery = parts.groups.discovery
+        discovery.scan()
+        names = discovery.keeper.busy_names() if discovery.keeper else []
     return lifecycle.subscribers.busy_labels() + [f"group {name!r}" for name in names]
 
 

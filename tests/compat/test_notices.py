@@ -21,7 +21,7 @@ async def test_publisher_learns_of_a_stopped_group_whatever_its_seed_runs(mixed,
     bystander = await mixed.run(mixed.node("reader", seed))
     async with add_replica(mixed.node("replica-a", seed), [], durable=True) as replica:
         await replica.ready(WAIT_S)
-        await until(lambda: bystander._lifecycle.parts.discovery._notices)
+        await until(lambda: bystander._lifecycle.groups.discovery._notices)
     web = await mixed.run(mixed.node("web", seed))
     await web.broadcast(b"0", "orders", headers=KEY)
     await until(lambda: pending(web) == 1)

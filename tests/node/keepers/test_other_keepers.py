@@ -30,7 +30,7 @@ def disk(monkeypatch):
 
 
 def keeper_of(node):
-    return node._lifecycle.parts.discovery.keeper
+    return node._lifecycle.groups.discovery.keeper
 
 
 async def begin_outage(net, *, web_store=None, archive_store=None, name="archive", topic="orders"):

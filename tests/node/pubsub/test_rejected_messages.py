@@ -312,7 +312,7 @@ async def test_keeper_counts_the_bundle_toward_the_limits_of_its_store():
         await asyncio.sleep(10)
         await shop.web.broadcast_many(BUNDLE, "other")
         await asyncio.sleep(1)
-        archive = keeper._lifecycle.parts.discovery.keeper._archive
+        archive = keeper._lifecycle.groups.discovery.keeper._archive
         assert archive.now().messages == keeper.stats()["store_messages"] == len(BUNDLE)
 
 

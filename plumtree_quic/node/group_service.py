@@ -1,0 +1,246 @@
+"""The entry point through which the lifecycle and the shutdown drive queue groups and keepers.
+
+They must keep to this order:
+
+1. The driver takes its own outbox values before `restore`. Otherwise, those values would start a
+   keeper that has no work.
+2. The node sets its driver and phase, calls `start`, and then starts its maps and subscribers. It
+   never awaits in between.
+3. `on_bundle` sees each bundle before the subscribers do.
+4. The replicas hand over first, then the keeper, and only then does the node announce its leave.
+5. `save_and_report` precedes the last loss report and the closing of the store. A simulated crash
+   skips it.
+6. `release` finishes before the state directory is unlocked.
+"""
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import TYPE_CHECKING
+
+import attrs
+
+from plumtree_quic.api.subscribe import OnGap, SubscribeOptions, SubscriberFunction
+from plumtree_quic.api.work import WorkOptions
+from plumtree_quic.concurrency.fork import setup_lock
+from plumtree_quic.config import PlumtreeConfig
+from plumtree_quic.driver.driver import Driver
+from plumtree_quic.errors import ConfigError, NodeClosed
+from plumtree_quic.node.callbacks import Callbacks
+from plumtree_quic.node.groups.registry import Groups
+from plumtree_quic.node.keepers.discovery import Discovery, preload_keeper
+from plumtree_quic.node.pubsub.broadcaster import Broadcaster
+from plumtree_quic.node.pubsub.delivery import Delivery
+from plumtree_quic.node.rpc.service import RpcService
+from plumtree_quic.node.siblings import Siblings
+from plumtree_quic.node.state import NodeState
+from plumtree_quic.node.state_dir import StateDir
+from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.store.contract import MessageStore, Recovered, StoredBundle
+from plumtree_quic.store.outbox import OutboxContents
+
+if TYPE_CHECKING:
+    from plumtree_quic.messages.keepers import Declaration
+    from plumtree_quic.node.groups.group import Group
+    from plumtree_quic.node.tracing import Spans
+
+
+@attrs.define(eq=False, repr=False)
+class GroupService:
+    """A node's replicas and its keeper. Iterating yields the groups once the node is running.
+
+    Args:
+        root_dir: the configured state directory, which instances may share.
+        given_store: the store that the application has passed to the node, if any.
+
+    Attributes:
+        discovery: owns the keeper, which it starts on demand. Set by `prepare`.
+    """
+
+    _state: NodeState
+    _config: PlumtreeConfig
+    _rpc: RpcService
+    _broadcaster: Broadcaster
+    _root_dir: StateDir | None
+    _given_store: MessageStore | None
+    has_durable_group: bool = False
+    discovery: Discovery = attrs.field(init=False)
+    _groups: Groups = attrs.field(init=False)
+    _declarations: dict[str, "Declaration"] = attrs.field(factory=dict)
+    _outbox_contents: OutboxContents | None = None  # only during startup
+
+    def __attrs_post_init__(self) -> None:
+        self._groups = Groups(self._rpc.handlers)
+
+    def __iter__(self) -> Iterator["Group"]:
+        return iter(self._groups)
+
+    # --- registration -----------------------------------------------------------------------------
+
+    def add(
+        self,
+        options: SubscribeOptions,
+        work: WorkOptions,
+        function: SubscriberFunction,
+        on_gap: OnGap | None,
+        callbacks: Callbacks,
+        spans: "Spans | None",
+    ) -> "Group":
+        """Create and register a group's subscriber. Raises ConfigError or NodeClosed."""
+        from plumtree_quic.node.groups.group import Group
+
+        if self._state.phase == "draining":
+            raise NodeClosed("the node is draining, so it cannot join a group")
+        group = Group(options, work, function, on_gap, callbacks, self._broadcaster, spans)
+        self._groups.add(group)
+        self.has_durable_group |= work.is_durable_group
+        return group
+
+    def check_store(self) -> None:
+        """Raise ConfigError unless the node's store can keep the work of declared groups."""
+        from plumtree_quic.node.keepers.declarations import check_store
+
+        has_state_dir = self._root_dir is not None
+        check_store(self._given_store, self._config.storage, has_state_dir=has_state_dir)
+
+    def declare(self, declaration: "Declaration") -> None:
+        """See `Node.keep_for`."""
+        if self._declarations.setdefault(declaration.name, declaration) != declaration:
+            raise ConfigError(
+                f"group {declaration.name!r} is already declared with other topics or replicas; "
+                "list them all in one call"
+            )
+        if self._state.started_driver is not None:
+            self.discovery.declare(declaration)
+
+    def forget(self, name: str) -> int:
+        """See `Node.forget_group`."""
+        lost_count = self.discovery.forget(name)
+        keeper = self.discovery.keeper
+        if keeper is not None and name not in keeper.directory.declared:
+            self._declarations.pop(name, None)
+        return lost_count
+
+    # --- startup ----------------------------------------------------------------------------------
+
+    def restore(self, recovered: Recovered, outbox: OutboxContents) -> None:
+        """Take the outbox, load the keeper's code if needed, and mark the directory. Blocks."""
+        self._outbox_contents = outbox if outbox.rows or outbox.values else None
+        has_recovered = recovered.ledgers or self._outbox_contents
+        if has_recovered or self._declarations or self.has_durable_group:
+            with setup_lock:
+                preload_keeper()
+        if (siblings := self._siblings()) is not None:
+            siblings.mark()
+
+    def _siblings(self) -> Siblings | None:
+        """Return the other instances' directories, if each has a store of its own."""
+        own = self._state.slot.state_dir
+        if self._root_dir is None or own is None or self._state.store is self._given_store:
+            return None
+        return Siblings(self._root_dir.path, own.path, self._state.node_id, own.cluster)
+
+    def prepare(self, driver: Driver, recovered: Recovered) -> None:
+        """Create `discovery`, without starting it."""
+        self.discovery = Discovery(
+            state=self._state,
+            driver=driver,
+            streams=driver.streams,
+            requests=self._rpc.requests,
+            handlers=self._rpc.handlers,
+            config=self._config,
+            ledgers=recovered.ledgers,
+            contents=self._outbox_contents,
+            set_outbox_limit=partial(setattr, self._broadcaster, "outbox_limit"),
+        )
+        self._outbox_contents = None
+
+    def start(self, delivery: Delivery, is_node_ready: Callable[[], bool]) -> None:
+        """Start the keeper if it has work, then adoption, and then the replicas."""
+
+        def attach(group: "Group") -> None:
+            group.attach(
+                self._state,
+                self._config,
+                delivery,
+                self._rpc.requests,
+                self._groups.isolation,
+                is_node_ready,
+            )
+            if group.work.is_durable_group:
+                self.discovery.add_group(group.keep_handler, group.shape())
+
+        self.discovery.start(self._declarations.values())
+        if (siblings := self._siblings()) is not None:
+            self.discovery.watch(siblings)
+        self._groups.start(attach)
+
+    # --- runtime ----------------------------------------------------------------------------------
+
+    def on_bundle(self, stored: StoredBundle, delivery: Delivery) -> None:
+        """Show the keeper a bundle that is about to be delivered."""
+        discovery = self.discovery
+        if not (discovery.has_published or stored.link) and stored.origin == self._state.node_id:
+            discovery.on_published()
+        keeper = discovery.keeper
+        if keeper is not None and (keeper.directory.groups or keeper.directory.declared):
+            is_withheld = bool(delivery.rejected and delivery.rejected_in(stored))
+            keeper.holdings.on_bundle(stored, is_withheld=is_withheld)
+
+    def on_members_changed(self) -> None:
+        """Look for new and departed replicas."""
+        self.discovery.on_members_changed()
+        for group in self._groups:
+            group.on_members_changed()
+
+    def readiness(self) -> tuple[str, ...]:
+        """Return why the groups are not ready."""
+        return self._groups.readiness()
+
+    def health_issues(self, now: float) -> tuple[CallbackIssue, ...]:
+        """Return the issues of the replicas, the keeper and adoption. Thread-safe."""
+        keeper = self.discovery.keeper
+        adoption = self.discovery.adoption
+        return (
+            *self._groups.health_issues(now),
+            *(keeper.health.issues() if keeper else ()),
+            *(adoption.issues if adoption else ()),
+        )
+
+    def stats(self) -> dict[str, int]:
+        """Return the loss counters, and the gauges of the outbox."""
+        return self._groups.stats() | self.discovery.stats()
+
+    # --- shutdown ---------------------------------------------------------------------------------
+
+    def end_replica_handover(self) -> None:
+        """End the replicas' handover, and prepare the keeper for its own."""
+        for group in self._groups:
+            group.end_handover()
+        self.discovery.scan()  # a short-lived publisher may not have opened its ledgers yet
+
+    def is_keeper_handing_over(self) -> bool:
+        """See `Keeper.is_handing_over`."""
+        keeper = self.discovery.keeper
+        return keeper is not None and keeper.is_handing_over()
+
+    def end_keeper_handover(self) -> None:
+        """See `Keeper.end_handover`."""
+        if (keeper := self.discovery.keeper) is not None:
+            keeper.end_handover()
+
+    def close(self) -> None:
+        """Stop the replicas, and then the keeper."""
+        for group in self._groups:
+            group.close()
+        if (keeper := self.discovery.keeper) is not None:
+            keeper.close()
+
+    def save_and_report(self) -> None:
+        """See `Keeper.save_and_report`."""
+        if (keeper := self.discovery.keeper) is not None:
+            keeper.save_and_report()
+
+    async def release(self, deadline: float) -> None:
+        """See `Adoption.close`."""
+        if (adoption := self.discovery.adoption) is not None:
+            await adoption.close(deadline)
