@@ -1,147 +1,50 @@
-"""CPU, memory and traffic of a node by cluster size and message rate: the table in docs/sizing.md.
+"""Measures rows in virtual time, so that a small machine can run a cluster that needs many cores.
 
-    python -m benchmarks.sizing                             the whole table
-    python -m benchmarks.sizing --nodes 50 --rates 500      one row, for your own cluster
-    python -m benchmarks.sizing --nodes 10 50 --rates 500 --repeats 3 --baseline ../old
-    python -m benchmarks.sizing --nodes 200 --rates 100 --simulate --publishers 50 --messages 100
-
-Nodes use the `lan` preset, and read other settings from PLUMTREE_ environment variables.
-
-All nodes of a row run in one process in virtual time, so a small machine can measure a cluster that
-needs many cores. Ethernet-sized packets go through real sockets on 127.0.0.1. The rows take short
-turns, so that they all see the same changes in the machine's speed.
-
-CPU and traffic are those of the busiest node. Memory is that of a process with a single node whose
-message cache has reached its steady size. The run fills part of the cache, and the rest is
-extrapolated. Values in parentheses come from the formulas in benchmarks/formulas.py.
+All nodes of a row run in one process. The rows take short turns, so that they all see the same
+changes in the machine's speed. The process never sleeps and its CPU caches stay warm, so its CPU
+time is far below that of real processes. Use it only for ratios.
 
 The simulator reports only links and traffic, and its traffic excludes QUIC's headers and acks.
 """
 
-import argparse
 import asyncio
 import contextvars
 import datetime
 import gc
-import itertools
-import json
 import os
 import pickle
-import statistics
 import sys
 import tempfile
 import time
 from collections import Counter, deque
 from collections.abc import Callable
-from importlib.util import find_spec
 from multiprocessing.connection import Connection
-from pathlib import Path
 from typing import TYPE_CHECKING
 
-import attrs
-
-from benchmarks.cleanup import clean_exit
-from benchmarks.compare import report
-from benchmarks.compare.run import ROOT, SATURATED, Case
-from benchmarks.counts import LATENCY_S, SETTLING_MESSAGES, Clock
-from benchmarks.formulas import estimate
+from benchmarks.compare.run import SATURATED, Case
+from benchmarks.counts import LATENCY_S, Clock
 from benchmarks.processes import spawn
+from benchmarks.sizing.rows import (
+    Load,
+    Usage,
+    cache_growth_bytes,
+    checkout_on_path,
+    make_node,
+    resident_bytes,
+)
 
 if TYPE_CHECKING:
     from plumtree_quic import Node
 
-NODES = (3, 10, 50)
-RATES = (0.0, 10.0, 100.0, 500.0, 1_000.0)
-# Defaults, which the environment overrides.
-SETTINGS = {"PLUMTREE_PRESET": "lan", "PLUMTREE_ENGINE": "aioquic"}
-# Each publisher's first message builds its tree, and the next ones settle it.
-WARM_MESSAGES = 1 + SETTLING_MESSAGES
 WARM_RATE = 200.0
 SETTLE_S = 10.0
 POLL_INTERVAL_S = 0.5
 # How often to check for complete delivery. A busy machine needs several attempts.
 MAX_POLLS = 20
-# A run ends after RUN_MESSAGES or RUN_S, but has at least two messages per publisher.
-RUN_MESSAGES = 500
-RUN_S = 10.0
-IDLE_S = 60.0
 # The number of turns into which a run is split.
 TURNS = 20
-COLUMNS = ("nodes", "messages a second", "CPU", "memory", "links", "received", "sent")
 
 _NODE: contextvars.ContextVar[int] = contextvars.ContextVar("node")
-
-
-@attrs.frozen
-class Load:
-    """The workload of one row.
-
-    `rate` is in messages per second over all publishers, and `warm_up` in messages per publisher.
-    The nodes run the code in `checkout`. `config` is a pickled PlumtreeConfig, because parsing
-    settings would add its imports to the measured memory.
-    """
-
-    nodes: int
-    rate: float
-    size: int
-    publishers: int
-    warm_up: int
-    messages: int
-    checkout: Path
-    config: bytes = attrs.field(repr=False)
-
-    @property
-    def label(self) -> str:
-        return f"{self.nodes:,}{'' if self.checkout == ROOT else report.BASE}"
-
-    @property
-    def name(self) -> str:
-        return f"the row of {self.label} nodes at {self.rate:,.9g}/s"
-
-    @property
-    def count(self) -> int:
-        """The number of measured messages per publisher."""
-        return max(2, round(min(self.messages, self.rate * RUN_S) / self.publishers))
-
-    @property
-    def run_s(self) -> float:
-        return self.count * self.publishers / self.rate if self.rate else IDLE_S
-
-
-@attrs.frozen
-class Usage:
-    """Resource usage of a node. Traffic is UDP payload. A simulated row has no CPU or memory."""
-
-    cores: float | None
-    memory_mb: float | None
-    links: int
-    received_kb_s: float
-    sent_kb_s: float
-
-    def cells(self, formulas: tuple[float, ...] | None) -> list[str]:
-        """Return the table cells that follow the size and the rate."""
-
-        def kb_s(value: float) -> str:
-            return f"{value:,.{value < 10:d}f} KB/s"
-
-        columns = (
-            (self.cores, lambda value: f"{value:.2f}" if value >= 0.01 else "< 0.01"),
-            (self.memory_mb, "{:.0f} MB".format),
-            (self.received_kb_s, kb_s),
-            (self.sent_kb_s, kb_s),
-        )
-        cells = [
-            "simulated"
-            if value is None
-            else show(value) + (f" ({show(formulas[at]).rstrip(' KMB/s')})" if formulas else "")
-            for at, (value, show) in enumerate(columns)
-        ]
-        return [*cells[:2], f"{self.links:.0f}", *cells[2:]]
-
-
-def median(runs: list[Usage]) -> Usage:
-    columns = zip(*map(attrs.astuple, runs), strict=True)
-    return Usage(*(None if None in each else statistics.median(each) for each in columns))
 
 
 def _work_s() -> float:
@@ -203,13 +106,6 @@ class VirtualDatetime:
             return datetime.datetime.fromtimestamp(time.time(), zone)
 
 
-def resident_bytes() -> int:
-    """Return the RSS of this process (Linux only)."""
-    gc.collect()
-    pages = Path("/proc/self/statm").read_text(encoding="ascii").split()[1]
-    return int(pages) * os.sysconf("SC_PAGE_SIZE")
-
-
 def measure(load: Load, best_s: float, end_turn: Callable[[], None]) -> Usage:
     """Measure one row. This patches globals, so it needs a dedicated process."""
     clock = Clock()
@@ -257,7 +153,6 @@ class Cluster:
     def __init__(self, load: Load, clock: Clock, meter: Meter, keys: str) -> None:
         from plumtree_quic.security.certs import DevCa
 
-        self._config = pickle.loads(load.config)
         self._load = load
         self._clock = clock
         self._keys = keys
@@ -300,7 +195,8 @@ class Cluster:
             for pair in zip(before, self._read(), strict=True)
         ]
         nodes_bytes = resident_bytes() - baseline_bytes
-        memory_bytes = baseline_bytes + nodes_bytes / load.nodes + self._cache_growth_bytes()
+        growth_bytes = cache_growth_bytes(load, self._nodes[0])
+        memory_bytes = baseline_bytes + nodes_bytes / load.nodes + growth_bytes
         links = max(len(node.peers()) for node in self._nodes)
         for each in tasks:
             each.cancel()
@@ -312,11 +208,8 @@ class Cluster:
         return Usage(cores, memory_bytes / 1e6, links, received / 1e3, sent / 1e3)
 
     def _make_node(self, number: int) -> "Node":
-        from plumtree_quic import Node, QuicConfig
-
         self._authority.issue(name := f"node{number}")
-        files = (f"{self._keys}/{each}" for each in (f"{name}.crt", f"{name}.key", "ca.crt"))
-        return Node(QuicConfig(*files), self._config, listen="127.0.0.1:0")
+        return make_node(self._load, self._keys, name)
 
     async def _run_node(self, number: int) -> None:
         _NODE.set(number)
@@ -368,21 +261,6 @@ class Cluster:
             [each["net_bytes_out"] for each in stats],
         )
 
-    def _cache_growth_bytes(self) -> float:
-        """Return how much a node's cache will still grow before it reaches its steady size."""
-        from plumtree_quic.proto.broadcast.cache import MAX_CACHE_BYTES
-        from plumtree_quic.proto.broadcast.plumtree import REPAIR_WINDOW_S
-
-        rate = self._load.rate
-        config = self._config
-        stats = self._nodes[0].stats()
-        if not rate:
-            return 0.0
-        most = max(config.message_cache_max_size, rate * REPAIR_WINDOW_S)
-        cached = min(rate * config.message_cache_ttl, most)
-        each_bytes = stats["cache_bytes"] / stats["cache_messages"]
-        return max(0.0, min(cached * each_bytes, MAX_CACHE_BYTES) - stats["cache_bytes"])
-
 
 def simulate(load: Load) -> Usage:
     """Run one row in the simulator, with about the same latency as a measured row."""
@@ -430,15 +308,14 @@ def _run_row(parent: Connection, load: Load, is_simulated: bool, best_s: float) 
         except (EOFError, OSError):
             sys.exit(1)
 
-    sys.path.insert(0, str(load.checkout))
-    usage = simulate(load) if is_simulated else measure(load, best_s, end_turn)
-    if Path(imported := sys.modules["plumtree_quic"].__file__).parents[1] != load.checkout:
-        sys.exit(f"error: imported {imported}, not {load.checkout}")
+    with checkout_on_path(load):
+        usage = simulate(load) if is_simulated else measure(load, best_s, end_turn)
     parent.send(usage)
 
 
-def run_rows(loads: list[Load], is_simulated: bool, best_s: float) -> dict[Load, Usage]:
+def run_rows(loads: list[Load], is_simulated: bool) -> dict[Load, Usage]:
     """Start a process for each row. Once all have warmed up, let them run one at a time."""
+    best_s = min(_work_s() for _ in range(3_000))
     arguments = {load.name: (load, is_simulated, best_s) for load in loads}
     with spawn(_run_row, arguments) as connections:
         pipes = dict(zip(loads, connections, strict=True))
@@ -449,108 +326,3 @@ def run_rows(loads: list[Load], is_simulated: bool, best_s: float) -> dict[Load,
                 found[load] = pipes[load].recv()
             loads = loads[::-1]
         return found
-
-
-def print_ratios(runs: dict[Load, list[Usage]], baseline: Path | None) -> None:
-    """Print each row's CPU relative to the smallest cluster, and to the baseline."""
-    smallest = min(runs, key=lambda load: load.nodes)
-    for load, usages in runs.items():
-        for other in (
-            attrs.evolve(smallest, rate=load.rate, checkout=load.checkout),
-            attrs.evolve(load, checkout=baseline),
-        ):
-            if other in runs and other != load:
-                cores = ([each.cores for each in row] for row in (usages, runs[other]))
-                ratio = report.format_ratio(*report.quartiles(*cores))
-                print(f"CPU at {load.rate:,.9g}/s, {load.label} / {other.label} nodes: {ratio}")
-
-
-def _in_range(least: float, most: float, kind: type = int) -> Callable[[str], float]:
-    def number(text: str) -> float:
-        if not least <= (value := kind(text)) <= most:
-            raise argparse.ArgumentTypeError(f"{text} is not between {least:,} and {most:,}")
-        return value
-
-    return number
-
-
-def main() -> None:
-    from plumtree_quic import PlumtreeConfig
-    from plumtree_quic.errors import ConfigError
-
-    parser = argparse.ArgumentParser(
-        prog="benchmarks.sizing",
-        description=__doc__,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    add = parser.add_argument
-    add("--nodes", type=_in_range(2, 10_000), nargs="+", default=NODES, help="default: %(default)s")
-    add(
-        "--rates",
-        type=_in_range(0, 100_000, float),
-        nargs="+",
-        default=RATES,
-        help="default: %(default)s",
-    )
-    add(
-        "--size",
-        type=_in_range(0, 65_536),
-        default=1_024,
-        help="message size in bytes (default: %(default)s)",
-    )
-    add("--publishers", type=_in_range(1, 500), help="number of publishing nodes (default: all)")
-    add(
-        "--warm-up",
-        type=report.positive,
-        default=WARM_MESSAGES,
-        help="messages per publisher before the run, to settle its tree (default: %(default)s)",
-    )
-    add(
-        "--messages",
-        type=report.positive,
-        default=RUN_MESSAGES,
-        help="per run (default: %(default)s)",
-    )
-    add("--repeats", type=report.positive, default=1, help="report the median of this many runs")
-    add("--baseline", metavar="DIR", type=report.checkout, help="also run this checkout")
-    add("--simulate", action="store_true", help="use the simulator, for large clusters")
-    add("--json", metavar="FILE", type=Path, help="write every run")
-    options = parser.parse_args()
-    try:
-        config = PlumtreeConfig.from_env(SETTINGS | os.environ)
-    except ConfigError as error:
-        parser.error(str(error))
-    turbo = config.engine != "aioquic" and find_spec("qh3") is not None
-    runs: dict[Load, list[Usage]] = {}
-    checkouts = [ROOT, options.baseline] if options.baseline else [ROOT]
-    for checkout, nodes, rate in itertools.product(checkouts, options.nodes, options.rates):
-        publishers = min(options.publishers or nodes, nodes)
-        workload = (nodes, rate, options.size, publishers, options.warm_up, options.messages)
-        runs[Load(*workload, checkout, pickle.dumps(config))] = []
-    best_s = min(_work_s() for _ in range(3_000))
-    for _ in range(options.repeats):
-        for load, usage in run_rows(list(runs), options.simulate, best_s).items():
-            runs[load].append(usage)
-    print(f"| {' | '.join(COLUMNS)} |\n|{' --- |' * len(COLUMNS)}")
-    for load, usages in runs.items():
-        is_current = load.checkout == ROOT
-        formulas = (
-            estimate(load.nodes, load.rate, load.size, load.publishers, turbo)
-            if is_current
-            else None
-        )
-        print(f"| {load.label} | {load.rate:,.9g} | {' | '.join(median(usages).cells(formulas))} |")
-    if not options.simulate and (options.repeats > 1 or options.baseline):
-        print_ratios(runs, options.baseline)
-    if options.json:
-        rows = [
-            attrs.asdict(load, filter=lambda field, _: field.repr)
-            | {"turbo": turbo, "runs": [attrs.asdict(each) for each in usages]}
-            for load, usages in runs.items()
-        ]
-        options.json.write_text(json.dumps(rows, indent=1, default=str) + "\n")
-
-
-if __name__ == "__main__":
-    with clean_exit():
-        main()

@@ -1,0 +1,1 @@
+"""Resource usage by cluster size and message rate. See `__main__.py` for the method."""
