@@ -1,11 +1,11 @@
 """The entry point through which the lifecycle and the shutdown drive queue groups and keepers.
 
-They must keep to this order:
+Both callers must keep to this order:
 
 1. The driver takes its own outbox values before `restore`. Otherwise, those values would start a
    keeper that has no work.
-2. The node sets its driver and phase, calls `start`, and then starts its maps and subscribers. It
-   never awaits in between.
+2. The node calls `prepare`, sets its driver and phase, calls `start`, and then starts its maps and
+   subscribers. It never awaits in between.
 3. `on_bundle` sees each bundle before the subscribers do.
 4. The replicas hand over first, then the keeper, and only then does the node announce its leave.
 5. `save_and_report` precedes the last loss report and the closing of the store. A simulated crash

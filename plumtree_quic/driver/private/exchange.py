@@ -24,9 +24,7 @@ from plumtree_quic.messages.keys import (
     RelayedGrant,
     RelayedKeyRequest,
 )
-from plumtree_quic.net.interface import (
-    LinkProtocol,
-)
+from plumtree_quic.net.interface import LinkProtocol
 from plumtree_quic.security.private.keyring import Keyring
 from plumtree_quic.store.contract import MessageStore
 

@@ -1,36 +1,6 @@
 """Decides where the history of a new or restarted node starts.
 
-The table shows what a subscriber receives if it is registered before its node starts. Each cell
-gives the deciding mechanism, what can repeat or be lost, and its tests.
-
-          No store                      Memory store                  Disk store
---------  ----------------------------  ----------------------------  ----------------------------
-First     The baseline. Earlier         As without a store, but       As with a memory store. The
-join      messages are skipped, unless  `since=` can fetch the        store records the join, so
-          their publisher is still      skipped messages. [1]         later processes take no
-          joining too. [1]                                            baseline. [1]
-
-Graceful  The baseline, minus the       As without a store, but the   The store and the bookmark.
-restart   outage, plus the checkpoint.  node sends no checkpoint, so  Peers supply what the store
-          The last messages can         more can repeat if it or a    has not seen. A message
-          repeat. None is lost, within  peer was catching up. [2, 3]  repeats only if it follows
-          the limits below. [2, 3, 5]                                 the bookmark or awaits an
-                                                                      acknowledgment. [2, 3]
-
-Crash     The baseline, minus the       As without a store, because   The store. Peers supply what
-          outage. A few seconds' worth  the contents are gone,        it has not seen. Unfinished
-          can repeat, or more if the    including the messages that   messages are lost, unless
-          node was behind. Older        await an acknowledgment.      ack="manual" redelivers
-          unfinished messages are       [2, 4]                        them. [2, 4]
-          lost. [2, 4]
-
-A node recovers only what its peers still retain. Without a disk store, it must also return within
-`message_cache_ttl`, or it is treated as new. A graceful restart assumes that the subscribers finish
-their backlog in time, and that a peer hears the leave. docs/failure-modes.md lists the rare cases.
-
-A `MemoryStore` object that is reused keeps its contents, so its node starts as if from a disk.
-
-The mechanisms:
+It uses these mechanisms:
 
 - The baseline is the set of messages to skip (baseline.py). The first neighbor supplies it
   (first_sync.py), and large messages that were in transit are taken out (split_messages.py).
@@ -41,6 +11,38 @@ The mechanisms:
 - The bookmark is the store offset at which the subscribers stopped (node/pubsub/bookmark.py).
 - A leaving node moves the bookmark, or the start of its outage, back to any message that is
   incomplete, lacks a key or is held back (node/undelivered.py). Later messages can then repeat.
+
+The table shows what a subscriber receives if it is registered before its node starts. Each cell
+gives the deciding mechanism, what can repeat or be lost, and the tests of its normal case.
+
+          No store                      Memory store                  Disk store
+--------  ----------------------------  ----------------------------  ----------------------------
+First     Skips the baseline: earlier   As without a store, but       As with a memory store. The
+join      messages, unless their        `since=` can fetch the        store records the join, so
+          publisher is still joining    skipped messages. [1]         later processes take no
+          too. [1]                                                    baseline. [1]
+
+Graceful  Skips what precedes the       As without a store, but the   Resumes at the bookmark, and
+restart   outage or is in the           node sends no checkpoint, so  peers supply what the store
+          checkpoint. The last          more can repeat if it or a    lacks. A message repeats if
+          messages can repeat. None is  peer was catching up. [2, 3]  it follows the bookmark or
+          lost, within the limits                                     awaits an acknowledgment.
+          below. [2, 3, 5]                                            [2, 3]
+
+Crash     Skips what precedes the       As without a store, because   Peers supply what the store
+          outage. A few seconds' worth  the contents are gone,        lacks. Unfinished messages
+          can repeat, or more if the    including the messages that   are lost, unless
+          node was behind. Older        await an acknowledgment.      ack="manual" redelivers
+          unfinished messages are       [2, 4]                        them. [2, 4]
+          lost. [2, 4]
+
+A node recovers only what its peers still retain. Without a disk store, it must also return under
+the same name within `message_cache_ttl`, or it is treated as new. A graceful restart assumes that
+the subscribers finish their backlog in time, and that a peer hears the leave. A subscriber with
+`since=` ignores the bookmark, and replays from its own start. docs/failure-modes.md lists the rare
+cases.
+
+A `MemoryStore` object that is reused keeps its contents, so its node starts as if from a disk.
 
 These modules decide what the node reports, or what its groups run:
 
