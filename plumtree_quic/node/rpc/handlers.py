@@ -106,20 +106,20 @@ class Handlers:
     _is_closed: bool = False
     _handlers: dict[str, Handler] = attrs.field(factory=dict)
     # Requests whose callers are still waiting, keyed by (caller, sequence number).
-    _jobs: dict[tuple[NodeId, int], IncomingRequest] = attrs.field(factory=dict)
+    _requests: dict[tuple[NodeId, int], IncomingRequest] = attrs.field(factory=dict)
     _counters: _Counters = attrs.field(factory=_Counters)
     _timer: ExpiryTimer[tuple[NodeId, int], IncomingRequest] = attrs.field(init=False)
     _builtins: Builtins = attrs.field(init=False)
     scheduler: Scheduler = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._timer = ExpiryTimer(self._jobs, lambda job: job.deadline, self._expire)
+        self._timer = ExpiryTimer(self._requests, lambda incoming: incoming.deadline, self._expire)
         self._builtins = Builtins(self._transport, self._authorization.report_denied)
         self.scheduler = Scheduler(
             transport=self._transport,
             authorization=self._authorization,
             handlers=self._handlers,
-            jobs=self._jobs,
+            requests=self._requests,
             start=self._start,
             reject=self._reject,
         )
@@ -215,7 +215,7 @@ class Handlers:
 
     def on_call(self, peer: NodeId, message: Direct) -> None:
         """Handle a CALL or a LARGE_CALL."""
-        if (peer, message.seq) in self._jobs:
+        if (peer, message.seq) in self._requests:
             return  # Duplicate: a handler never runs twice for one request.
         if message.kind is _CALL:
             announced_size = 0
@@ -247,15 +247,15 @@ class Handlers:
 
     def on_cancel(self, peer: NodeId, message: Direct) -> None:
         """Abandon a call whose caller canceled it or refused the reply."""
-        if (job := self._jobs.get((peer, message.seq))) is None:
+        if (incoming := self._requests.get((peer, message.seq))) is None:
             return
         if message.kind is DirectKind.REPLY_REFUSED:
             error_text = f"the reply exceeds the max_message_size of {peer}"
-            self._record_error(job, MessageTooLarge(error_text))
-        elif job.queue is not None or job.waited_s:
+            self._record_error(incoming, MessageTooLarge(error_text))
+        elif incoming.queue is not None or incoming.waited_s:
             now = self._transport.loop.time()
-            job.handler.history.record_cancel(job.age_s(now), now)
-        self._abandon(job)
+            incoming.handler.history.record_cancel(incoming.age_s(now), now)
+        self._abandon(incoming)
 
     def _is_nested_call(self, peer: NodeId) -> bool:
         """Return whether the request comes from one of this node's own handlers or subscribers."""
@@ -267,8 +267,8 @@ class Handlers:
 
     def link_down(self, peer: NodeId) -> None:
         """Abandon the requests from a disconnected peer, since no response can reach that peer."""
-        for job in [job for (caller, _), job in self._jobs.items() if caller == peer]:
-            self._abandon(job)
+        for incoming in [each for (caller, _), each in self._requests.items() if caller == peer]:
+            self._abandon(incoming)
         for handler in self._handlers.values():
             handler.watchers.pop(peer, None)
 
@@ -293,12 +293,14 @@ class Handlers:
         request._asker = caller_state
         request.__class__ = Request
         deadline = self._transport.loop.time() + call.timeout_s
-        job = IncomingRequest(handler, seq, request, caller_state, deadline, call.timeout_s, now)
-        self._jobs[peer, seq] = job
+        incoming = IncomingRequest(
+            handler, seq, request, caller_state, deadline, call.timeout_s, now
+        )
+        self._requests[peer, seq] = incoming
         self._timer.add(deadline)
         if call.trace and self._spans is not None:
-            job.span = self._spans.serve(call.trace, call.name, peer)
-        return job
+            incoming.span = self._spans.serve(call.trace, call.name, peer)
+        return incoming
 
     def _make_room(self, handler: Handler, caller: NodeId) -> bool:
         """Return whether a request can be queued. A caller that has more loses its newest."""
@@ -310,117 +312,123 @@ class Handlers:
         self._reject(longest[-1], RejectReason.BUSY)
         return True
 
-    def _receive_pieces(self, job: IncomingRequest, size: int) -> None:
-        caller = job.request.origin
-        job.transfer = transfer = self._transport.receive_large(caller, False, job.seq, size)
+    def _receive_pieces(self, incoming: IncomingRequest, size: int) -> None:
+        caller = incoming.request.origin
+        incoming.transfer = transfer = self._transport.receive_large(
+            caller, False, incoming.seq, size
+        )
         assert transfer is not None  # `on_call` has already ruled out a duplicate.
-        self.scheduler.queue_upload(job)
-        transfer.payload.add_done_callback(lambda payload: self._on_payload(job, payload))
+        self.scheduler.queue_upload(incoming)
+        transfer.payload.add_done_callback(lambda payload: self._on_payload(incoming, payload))
 
-    def _on_payload(self, job: IncomingRequest, future: asyncio.Future[bytes | None]) -> None:
+    def _on_payload(self, incoming: IncomingRequest, future: asyncio.Future[bytes | None]) -> None:
         payload = future.result()
-        if job.caller_state.is_gone:
+        if incoming.caller_state.is_gone:
             return
-        job.move_to(None)
+        incoming.move_to(None)
         if payload is None:
-            self._reject(job, RejectReason.BUSY)
+            self._reject(incoming, RejectReason.BUSY)
             return
-        job.request = attrs.evolve(job.request, payload=payload)
-        self.scheduler.start_or_queue(job)
+        incoming.request = attrs.evolve(incoming.request, payload=payload)
+        self.scheduler.start_or_queue(incoming)
 
-    def _release_memory(self, job: IncomingRequest) -> None:
-        if job.transfer is not None:
-            self._transport.release(job.transfer)
-            job.transfer = None
+    def _release_memory(self, incoming: IncomingRequest) -> None:
+        if incoming.transfer is not None:
+            self._transport.release(incoming.transfer)
+            incoming.transfer = None
 
-    def _start(self, job: IncomingRequest) -> None:
-        if job.transfer is not None:
-            self._release_memory(job)
-        handler = job.handler
+    def _start(self, incoming: IncomingRequest) -> None:
+        if incoming.transfer is not None:
+            self._release_memory(incoming)
+        handler = incoming.handler
         context = isolate(self.context)
-        if job.span is not None:
-            context.run(job.span.make_current)
+        if incoming.span is not None:
+            context.run(incoming.span.make_current)
         if handler.threads is None:
-            self._start_task(job, context, handler.function)
+            self._start_task(incoming, context, handler.function)
         else:
             loop = self._transport.loop
             try:
-                job.future = thread = loop.run_in_executor(
-                    handler.threads, call, context, handler.function, job.request
+                incoming.future = thread = loop.run_in_executor(
+                    handler.threads, call, context, handler.function, incoming.request
                 )
             except RuntimeError as error:
                 # No thread could be started, so the caller can retry or fail over.
-                self._record_error(job, error)
-                self._reject(job, RejectReason.BUSY)
+                self._record_error(incoming, error)
+                self._reject(incoming, RejectReason.BUSY)
                 return
-            thread.add_done_callback(partial(self._on_thread_done, job, context))
-        handler.running.add(job)
-        job.call = context[current_call]
+            thread.add_done_callback(partial(self._on_thread_done, incoming, context))
+        handler.running.add(incoming)
+        incoming.call = context[current_call]
 
     def _start_task(
-        self, job: IncomingRequest, context: Context, function: Callable[[Request], Any]
+        self, incoming: IncomingRequest, context: Context, function: Callable[[Request], Any]
     ) -> asyncio.Task[None]:
-        job.future = task = self._transport.loop.create_task(self._run(job, context, function))
+        incoming.future = task = self._transport.loop.create_task(
+            self._run(incoming, context, function)
+        )
         task.add_done_callback(self._on_canceled_before_start)
         return task
 
     async def _run(
-        self, job: IncomingRequest, context: Context, function: Callable[[Request], Any]
+        self, incoming: IncomingRequest, context: Context, function: Callable[[Request], Any]
     ) -> None:
         """Call an async handler and respond. A done callback would respond one iteration later."""
-        if not isinstance(job.future, asyncio.Task):
+        if not isinstance(incoming.future, asyncio.Task):
             await asyncio.sleep(0)  # An eager task factory runs this before `_start_task` returns.
-        assert job.future is not None
-        job.future.remove_done_callback(self._on_canceled_before_start)
-        result, error = call(context, function, job.request)
+        assert incoming.future is not None
+        incoming.future.remove_done_callback(self._on_canceled_before_start)
+        result, error = call(context, function, incoming.request)
         if error is None:
             awaitable: Any = result
-            result, error = await Stepper(awaitable, context, job.handler.on_blocked, job.future)
-        self._on_outcome(job, result, error)
+            result, error = await Stepper(
+                awaitable, context, incoming.handler.on_blocked, incoming.future
+            )
+        self._on_outcome(incoming, result, error)
         del error  # its traceback can refer to this frame, and would keep the handler's alive
 
     def _on_canceled_before_start(self, task: asyncio.Future[Any]) -> None:
-        jobs = (job for handler in self._handlers.values() for job in handler.running)
-        job = next(job for job in jobs if job.future is task)
-        self._on_outcome(job, None, asyncio.CancelledError())
+        running = (each for handler in self._handlers.values() for each in handler.running)
+        incoming = next(each for each in running if each.future is task)
+        self._on_outcome(incoming, None, asyncio.CancelledError())
 
     def _on_thread_done(
-        self, job: IncomingRequest, context: Context, future: asyncio.Future[CallOutcome]
+        self, incoming: IncomingRequest, context: Context, future: asyncio.Future[CallOutcome]
     ) -> None:
         result, error = (None, asyncio.CancelledError()) if future.cancelled() else future.result()
-        if is_awaitable(result) and not job.caller_state.is_gone:
-            task = self._start_task(job, context, lambda _: result)
+        if is_awaitable(result) and not incoming.caller_state.is_gone:
+            task = self._start_task(incoming, context, lambda _: result)
             # Close the coroutine in case the task is canceled before it starts.
             task.add_done_callback(lambda _: discard(result))
         else:
-            self._on_outcome(job, result, error)
+            self._on_outcome(incoming, result, error)
 
-    def _reject(self, job: IncomingRequest, reason: RejectReason) -> None:
-        del self._jobs[job.request.origin, job.seq]
+    def _reject(self, incoming: IncomingRequest, reason: RejectReason) -> None:
+        del self._requests[incoming.request.origin, incoming.seq]
         is_failure = reason is not RejectReason.RECALLED
         if is_failure:
-            job.count_failure("unanswered")
-        job.caller_state.is_gone = True
-        job.move_to(None)
-        self._release_memory(job)
-        self._send_rejection(job.request.origin, job.seq, reason)
-        if job.span is not None and is_failure:
-            job.span.end(reason.name)
-        elif job.span is not None:
-            job.span.end()
+            incoming.count_failure("unanswered")
+        incoming.caller_state.is_gone = True
+        incoming.move_to(None)
+        self._release_memory(incoming)
+        self._send_rejection(incoming.request.origin, incoming.seq, reason)
+        if incoming.span is not None and is_failure:
+            incoming.span.end(reason.name)
+        elif incoming.span is not None:
+            incoming.span.end()
 
     def _on_outcome(
-        self, job: IncomingRequest, result: object, error: BaseException | None
+        self, incoming: IncomingRequest, result: object, error: BaseException | None
     ) -> None:
         if type(result) is not bytes:
             discard(result)
-        latency_s = time.monotonic() - job.arrived_at
-        job.handler.stats.latency.observe(latency_s)
-        job.handler.history.durations.append(latency_s - job.waited_s)
-        if job.caller_state.is_gone:
+        latency_s = time.monotonic() - incoming.arrived_at
+        incoming.handler.stats.latency.observe(latency_s)
+        incoming.handler.history.durations.append(latency_s - incoming.waited_s)
+        if incoming.caller_state.is_gone:
             if error is not None and not isinstance(error, asyncio.CancelledError):
-                self._record_error(job, error)
-            self._release_slot(job)
+                self._record_error(incoming, error)
+            self._release_slot(incoming)
             return
         kind = _REPLY
         payload = b""
@@ -429,45 +437,47 @@ class Handlers:
             if error is None:
                 payload = check_reply(result, self._max_bytes)
                 size = len(payload)
-                is_large = size > wire.MAX_PAYLOAD_BYTES and self._needs_pieces(job, size)
-                job.handler.health.record_success()
+                is_large = size > wire.MAX_PAYLOAD_BYTES and self._needs_pieces(incoming, size)
+                incoming.handler.health.record_success()
         except BaseException as failure:
             error = failure
         if error is not None:
             # Includes SystemExit: a remote caller must not be able to stop the node.
-            self._record_error(job, error)
+            self._record_error(incoming, error)
             kind = DirectKind.FAILURE
             payload = encode_failure(error)
             del error  # its traceback can refer to this frame
-        caller = job.request.origin
-        response = Direct(kind, job.seq, payload)
+        caller = incoming.request.origin
+        response = Direct(kind, incoming.seq, payload)
         if not is_large and self._transport.try_send(caller, response, unless_full=True):
-            self._finish_answered(job)
+            self._finish_answered(incoming)
         else:
-            unsent_bytes = len(job.request.payload) + len(payload)
-            job.handler.unsent.add(caller, job)
-            job.handler.unsent_bytes += unsent_bytes
-            job.future = self._transport.loop.create_task(
-                self._respond_later(job, response, is_large=is_large)
+            unsent_bytes = len(incoming.request.payload) + len(payload)
+            incoming.handler.unsent.add(caller, incoming)
+            incoming.handler.unsent_bytes += unsent_bytes
+            incoming.future = self._transport.loop.create_task(
+                self._respond_later(incoming, response, is_large=is_large)
             )
-            job.future.add_done_callback(lambda _: self._release_unsent(job, unsent_bytes))
-        self._release_slot(job)
+            incoming.future.add_done_callback(
+                lambda _: self._release_unsent(incoming, unsent_bytes)
+            )
+        self._release_slot(incoming)
 
     async def _respond_later(
-        self, job: IncomingRequest, response: Direct, *, is_large: bool
+        self, incoming: IncomingRequest, response: Direct, *, is_large: bool
     ) -> None:
-        caller = job.request.origin
+        caller = incoming.request.origin
         with contextlib.suppress(PlumtreeError):
             await self._transport.wait_writable(caller)
             if is_large:
-                await self._transport.send_large_reply(caller, job.seq, response.payload)
+                await self._transport.send_large_reply(caller, incoming.seq, response.payload)
             else:
                 self._transport.try_send(caller, response)
-            self._finish_answered(job)
+            self._finish_answered(incoming)
 
-    def _needs_pieces(self, job: IncomingRequest, size: int) -> bool:
+    def _needs_pieces(self, incoming: IncomingRequest, size: int) -> bool:
         """Return whether to send a large reply in pieces. Raises if the caller lacks support."""
-        caller = job.request.origin
+        caller = incoming.request.origin
         if not self._transport.has_feature(caller, Feature.PIECES):
             raise MessageTooLarge(
                 f"reply of {size} bytes is too large: {caller} runs an older version, which "
@@ -475,70 +485,72 @@ class Handlers:
             )
         return caller != self._transport.local_id
 
-    def _finish_answered(self, job: IncomingRequest) -> None:
-        del self._jobs[job.request.origin, job.seq]
+    def _finish_answered(self, incoming: IncomingRequest) -> None:
+        del self._requests[incoming.request.origin, incoming.seq]
         self._counters.requests_answered += 1
-        if job.span is not None:
-            job.span.end()
+        if incoming.span is not None:
+            incoming.span.end()
 
-    def _record_error(self, job: IncomingRequest, error: BaseException) -> None:
-        if job.span is not None:
-            job.span.fail(error)
+    def _record_error(self, incoming: IncomingRequest, error: BaseException) -> None:
+        if incoming.span is not None:
+            incoming.span.fail(error)
         if isinstance(error, RejectedPayload):
-            job.count_failure("invalid")
-            label = f"handler {job.handler.label}"
-            self._failures.on_invalid_payload(label, job.request.origin, error)
+            incoming.count_failure("invalid")
+            label = f"handler {incoming.handler.label}"
+            self._failures.on_invalid_payload(label, incoming.request.origin, error)
             return
         self._counters.handler_errors += 1
-        job.count_failure("error")
-        job.handler.stats.last_error = type(error).__name__
-        job.handler.health.record_error(error, time.monotonic())
-        extra = {"event": "handler.error", "peer": job.request.origin}
-        with contextlib.nullcontext() if job.span is None else job.span.as_current():
+        incoming.count_failure("error")
+        incoming.handler.stats.last_error = type(error).__name__
+        incoming.handler.health.record_error(error, time.monotonic())
+        extra = {"event": "handler.error", "peer": incoming.request.origin}
+        with contextlib.nullcontext() if incoming.span is None else incoming.span.as_current():
             logger.error(
-                "handler %s failed; continuing", job.handler.label, exc_info=error, extra=extra
+                "handler %s failed; continuing", incoming.handler.label, exc_info=error, extra=extra
             )
 
-    def _release_slot(self, job: IncomingRequest) -> None:
-        if job.overdue_timer is not None:
-            job.overdue_timer.cancel()
-            job.handler.overdue.discard(job)
-        job.handler.running.remove(job)
-        if job.handler.waiting.size or job.handler.watchers:
-            self.scheduler.start_waiting(job.handler)
+    def _release_slot(self, incoming: IncomingRequest) -> None:
+        if incoming.overdue_timer is not None:
+            incoming.overdue_timer.cancel()
+            incoming.handler.overdue.discard(incoming)
+        incoming.handler.running.remove(incoming)
+        if incoming.handler.waiting.size or incoming.handler.watchers:
+            self.scheduler.start_waiting(incoming.handler)
 
-    def _release_unsent(self, job: IncomingRequest, size: int) -> None:
-        job.handler.unsent.remove(job.request.origin, job)
-        job.handler.unsent_bytes -= size
-        self.scheduler.start_waiting(job.handler)
+    def _release_unsent(self, incoming: IncomingRequest, size: int) -> None:
+        incoming.handler.unsent.remove(incoming.request.origin, incoming)
+        incoming.handler.unsent_bytes -= size
+        self.scheduler.start_waiting(incoming.handler)
 
     # --- abandoned requests -----------------------------------------------------------------------
 
-    def _expire(self, job: IncomingRequest) -> None:
-        if job.queue is not job.handler.arriving:
-            extra = {"event": "handler.late", "peer": job.request.origin}
-            logger.info("handler %s exceeded the caller's deadline", job.handler.label, extra=extra)
-        self._abandon(job)
+    def _expire(self, incoming: IncomingRequest) -> None:
+        if incoming.queue is not incoming.handler.arriving:
+            extra = {"event": "handler.late", "peer": incoming.request.origin}
+            logger.info(
+                "handler %s exceeded the caller's deadline", incoming.handler.label, extra=extra
+            )
+        self._abandon(incoming)
 
-    def _abandon(self, job: IncomingRequest, *, cancel: bool = True) -> None:
+    def _abandon(self, incoming: IncomingRequest, *, cancel: bool = True) -> None:
         """Drop a request whose caller stopped waiting, and cancel its handler if possible."""
-        del self._jobs[job.request.origin, job.seq]
+        del self._requests[incoming.request.origin, incoming.seq]
         self._counters.requests_abandoned += 1
-        job.count_failure("unanswered")
-        job.caller_state.is_gone = True
-        self._release_memory(job)
-        if job.span is not None:
-            job.span.end("ABANDONED")
-        job.move_to(None)
-        if job in job.handler.running:
+        incoming.count_failure("unanswered")
+        incoming.caller_state.is_gone = True
+        self._release_memory(incoming)
+        if incoming.span is not None:
+            incoming.span.end("ABANDONED")
+        incoming.move_to(None)
+        if incoming in incoming.handler.running:
             loop = self._transport.loop
-            job.overdue_timer = loop.call_later(OVERDUE_S, self._report_overdue, job)
-        if cancel and isinstance(job.future, asyncio.Task):
-            job.future.cancel()
+            incoming.overdue_timer = loop.call_later(OVERDUE_S, self._report_overdue, incoming)
+        if cancel and isinstance(incoming.future, asyncio.Task):
+            incoming.future.cancel()
 
-    def _report_overdue(self, job: IncomingRequest) -> None:
-        handler = job.handler
-        handler.overdue.add(job)
+    def _report_overdue(self, incoming: IncomingRequest) -> None:
+        handler = incoming.handler
+        handler.overdue.add(incoming)
         self._counters.handlers_overdue += 1
         logger.warning(
             "handler %s is still running %.0f s after its caller stopped waiting, and holds one of "
@@ -565,7 +577,9 @@ class Handlers:
         Queued requests are omitted: they wait for a call that is yielded, or for `resume`.
         """
         for handler in self._handlers.values():
-            yield from (job.call for job in (*handler.running, *handler.unsent, *handler.arriving))
+            yield from (
+                each.call for each in (*handler.running, *handler.unsent, *handler.arriving)
+            )
 
     def reject_waiting(self) -> None:
         """Reject all queued and future requests, so that their callers can fail over."""
@@ -575,22 +589,22 @@ class Handlers:
 
     def _reject_queued(self) -> None:
         for handler in self._handlers.values():
-            for job in (*handler.waiting, *handler.arriving):
-                self._reject(job, RejectReason.LEAVING)
+            for incoming in (*handler.waiting, *handler.arriving):
+                self._reject(incoming, RejectReason.LEAVING)
 
     def close(self, exempt: Collection[UserCall] = ()) -> None:
         """End all requests and cancel their calls, except those in `exempt`."""
         self.reject_waiting()
         self._timer.cancel()
-        for job in tuple(self._jobs.values()):
-            self._abandon(job, cancel=job.call not in exempt)
+        for incoming in tuple(self._requests.values()):
+            self._abandon(incoming, cancel=incoming.call not in exempt)
         for handler in self._handlers.values():
             if handler.threads is not None:
                 handler.threads.shutdown()
 
     def log_unanswered(self, include: Callable[[UserCall | None], bool]) -> None:
         """Log the handlers whose callers are still waiting. `include` filters the calls."""
-        if labels := [job.handler.label for job in self._jobs.values() if include(job.call)]:
+        if labels := [each.handler.label for each in self._requests.values() if include(each.call)]:
             logger.warning(
                 "the node is stopping, and %d requests are still pending in these handlers: %s",
                 len(labels),
@@ -601,7 +615,7 @@ class Handlers:
     def log_unfinished(self, include: Callable[[UserCall | None], bool]) -> None:
         """Log the handlers that are still running after the node has closed."""
         for handler in self._handlers.values():
-            if any(include(job.call) for job in handler.running):
+            if any(include(each.call) for each in handler.running):
                 logger.warning(
                     "handler %s had not returned when the node closed; the process may exit "
                     "before the handler does",

@@ -76,7 +76,7 @@ class Handler:
             return len(self.running) < self.concurrency
         unsent_count = len(self.unsent.of(caller))
         if self.unsent_bytes > self.max_unsent_bytes and (
-            unsent_count or any(job.request.origin == caller for job in self.running)
+            unsent_count or any(each.request.origin == caller for each in self.running)
         ):
             return False
         return len(self.running) + unsent_count < self.concurrency

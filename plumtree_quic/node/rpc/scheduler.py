@@ -32,7 +32,7 @@ class Scheduler:
     """Manages the requests that could not start on arrival.
 
     Args:
-        handlers, jobs, start, reject: those of `Handlers`.
+        handlers, requests, start, reject: those of `Handlers`.
 
     Attributes:
         is_paused: whether requests are queued instead of started. See `Handlers.pause`.
@@ -42,75 +42,81 @@ class Scheduler:
     _transport: "RpcTransport"
     _authorization: "Authorization"
     _handlers: Mapping[str, Handler]
-    _jobs: Mapping[tuple[NodeId, int], IncomingRequest]
+    _requests: Mapping[tuple[NodeId, int], IncomingRequest]
     _start: Callable[[IncomingRequest], None]
     _reject: Callable[[IncomingRequest, RejectReason], None]
     is_paused: bool = False
     is_leaving: bool = False
 
-    def start_or_queue(self, job: IncomingRequest) -> None:
+    def start_or_queue(self, incoming: IncomingRequest) -> None:
         """Start a request that has arrived in full, or queue it."""
-        handler = job.handler
-        if self._can_start(handler, job.request.origin):
-            self._start_delayed(job)
+        handler = incoming.handler
+        if self._can_start(handler, incoming.request.origin):
+            self._start_delayed(incoming)
             return
         now = time.monotonic()
         if not handler.waiting.size:
             handler.queued_since = now
-        job.move_to(handler.waiting)
+        incoming.move_to(handler.waiting)
         # A move repeats the upload of a large request, so it must first have waited for as long.
-        upload_s = now - job.arrived_at
-        if job.deadline - self._transport.loop.time() < 2 * upload_s:
-            self._schedule_shed(job)  # there is no time for that
+        upload_s = now - incoming.arrived_at
+        if incoming.deadline - self._transport.loop.time() < 2 * upload_s:
+            self._schedule_shed(incoming)  # there is no time for that
             return
         delay_s = max(REPORT_DELAY_S, upload_s)
-        job.queue_timer = self._transport.loop.call_later(
-            delay_s, self._report_queued, job, upload_s
+        incoming.queue_timer = self._transport.loop.call_later(
+            delay_s, self._report_queued, incoming, upload_s
         )
 
     def _can_start(self, handler: Handler, caller: NodeId) -> bool:
         return not self.is_paused and handler.has_slot_for(caller)
 
-    def _report_queued(self, job: IncomingRequest, upload_s: float) -> None:
+    def _report_queued(self, incoming: IncomingRequest, upload_s: float) -> None:
         """Let the caller move the request, and reject it in time if no slot becomes free."""
-        caller = job.request.origin
+        caller = incoming.request.origin
         loop = self._transport.loop
-        has_time_to_move = loop.time() + upload_s < self._schedule_shed(job)
+        has_time_to_move = loop.time() + upload_s < self._schedule_shed(incoming)
         if has_time_to_move and self._transport.has_feature(caller, Feature.REROUTING):
-            self._transport.try_send(caller, Direct(DirectKind.QUEUED, job.seq, b""))
+            self._transport.try_send(caller, Direct(DirectKind.QUEUED, incoming.seq, b""))
 
-    def queue_upload(self, job: IncomingRequest) -> None:
+    def queue_upload(self, incoming: IncomingRequest) -> None:
         """Queue a large request until it has arrived. Uploads begin in order, as memory permits."""
-        assert job.transfer is not None
-        job.move_to(job.handler.arriving)
-        if not job.transfer.is_reserved:
-            job.transfer.yields_at = self._transport.loop.time() + UPLOAD_SHARE * job.timeout_s
-            self._schedule_shed(job)
+        assert incoming.transfer is not None
+        incoming.move_to(incoming.handler.arriving)
+        if not incoming.transfer.is_reserved:
+            incoming.transfer.yields_at = (
+                self._transport.loop.time() + UPLOAD_SHARE * incoming.timeout_s
+            )
+            self._schedule_shed(incoming)
 
-    def _schedule_shed(self, job: IncomingRequest) -> float:
+    def _schedule_shed(self, incoming: IncomingRequest) -> float:
         """Shed a request if it is still queued when its time is up, and return that time."""
-        caller = job.request.origin
-        job.rtt_s = self._transport.rtt_s(caller)
-        sheds_at = job.deadline - job.timeout_s + longest_wait_s(job.timeout_s, job.rtt_s)
+        caller = incoming.request.origin
+        incoming.rtt_s = self._transport.rtt_s(caller)
+        sheds_at = (
+            incoming.deadline
+            - incoming.timeout_s
+            + longest_wait_s(incoming.timeout_s, incoming.rtt_s)
+        )
         # An older caller does not know SHED, and expects the request to time out.
         if self._transport.has_feature(caller, Feature.REROUTING):
-            job.queue_timer = self._transport.loop.call_at(sheds_at, self._shed, job)
+            incoming.queue_timer = self._transport.loop.call_at(sheds_at, self._shed, incoming)
         return sheds_at
 
-    def _shed(self, job: IncomingRequest) -> None:
-        caller = job.request.origin
+    def _shed(self, incoming: IncomingRequest) -> None:
+        caller = incoming.request.origin
         logger.info(
             "handler %s shed a request that ran out of time in its queue",
-            job.handler.label,
+            incoming.handler.label,
             extra={"event": "handler.late", "peer": caller},
         )
-        self._reject(job, RejectReason.SHED)
+        self._reject(incoming, RejectReason.SHED)
 
     def start_waiting(self, handler: Handler) -> None:
         """Fill the free slots from the queue, and offer the rest to the callers that watch."""
-        while handler.waiting.size and not handler.is_full and (job := self._choose(handler)):
-            handler.waiting.end_turn(job.request.origin)
-            self._start_delayed(job)
+        while handler.waiting.size and not handler.is_full and (incoming := self._choose(handler)):
+            handler.waiting.end_turn(incoming.request.origin)
+            self._start_delayed(incoming)
         if handler.watchers and not handler.is_full:
             self._report_free_slots(handler)
 
@@ -119,22 +125,22 @@ class Scheduler:
         now = self._transport.loop.time()
         estimate = handler.history.estimate(now)
         at_risk = []
-        for job in handler.waiting.in_turn(handler.has_slot_for):
-            if not estimate.is_at_risk(job.age_s(now), job.timeout_s, job.rtt_s):
-                return job
-            at_risk.append(job)
-        return max(at_risk, key=lambda job: job.deadline, default=None)
+        for incoming in handler.waiting.in_turn(handler.has_slot_for):
+            if not estimate.is_at_risk(incoming.age_s(now), incoming.timeout_s, incoming.rtt_s):
+                return incoming
+            at_risk.append(incoming)
+        return max(at_risk, key=lambda incoming: incoming.deadline, default=None)
 
-    def _start_delayed(self, job: IncomingRequest) -> None:
-        job.move_to(None)
-        job.waited_s = time.monotonic() - job.arrived_at
-        self._start(job)
+    def _start_delayed(self, incoming: IncomingRequest) -> None:
+        incoming.move_to(None)
+        incoming.waited_s = time.monotonic() - incoming.arrived_at
+        self._start(incoming)
 
     def on_recall(self, peer: NodeId, message: Direct) -> None:
         """Reject a request that its caller wants to move, unless it has started."""
-        job = self._jobs.get((peer, message.seq))
-        if job is not None and job.queue is not None:
-            self._reject(job, RejectReason.RECALLED)
+        incoming = self._requests.get((peer, message.seq))
+        if incoming is not None and incoming.queue is not None:
+            self._reject(incoming, RejectReason.RECALLED)
 
     def on_watch(self, peer: NodeId, message: Direct) -> None:
         """Handle a WATCH. It is never rejected: to its sender, silence means no free slot."""
