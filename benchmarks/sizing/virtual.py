@@ -1,8 +1,8 @@
 """Measures rows in virtual time, so that a small machine can run a cluster that needs many cores.
 
 All nodes of a row run in one process. The rows take short turns, so that they all see the same
-changes in the machine's speed. The process never sleeps and its CPU caches stay warm, so its CPU
-time is far below that of real processes. Use it only for ratios.
+changes in the machine's speed. The process never sleeps, so it understates the CPU time of real
+processes, especially at low rates. Use that figure only for ratios.
 
 The simulator reports only links and traffic, and its traffic excludes QUIC's headers and acks.
 """

@@ -1,6 +1,7 @@
 """Nodes that only wait wake up rarely, and still resume promptly.
 
-test_idle.py covers the driver's timer, which is not counted here.
+test_idle.py covers the driver's timer, which is not counted here. With it and the periodic check,
+any running node fires 2 to 3 timers a second. An admin server adds 1.5, plus 1 for each client.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
 """Redundancy with eight publishers, with and without pauses.
 
-`python -m tests.sim.test_redundancy` prints the figures in docs/simulation.md.
+`python -m tests.sim.test_redundancy` prints the figures in docs/measurements.md.
 """
 
 from collections.abc import Sequence

@@ -75,7 +75,7 @@ async def measure(plan, round_trip_ms, loss):
 
 
 def format_table(results):
-    """Format the results as in docs/deployment.md: one row per RTT, one column per loss rate."""
+    """Format the results as a Markdown table: one row per RTT, one column per loss rate."""
     losses = sorted({each["loss"] for each in results})
     lines = [
         f"| round trip | {' | '.join(f'{loss:.1%} loss' for loss in losses)} |",

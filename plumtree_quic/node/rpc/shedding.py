@@ -3,7 +3,8 @@
 Under overload, a plain FIFO queue grows until every request starts just before its deadline, so
 the handler is always busy and answers nobody. A free slot therefore goes to the first request that
 has ample time, judging by the handler's recent calls. If all are at risk, it goes to the one with
-the most time left.
+the most time left. While callers cancel requests, the age at which they do so also counts as a
+deadline.
 
 The estimate only orders the queue, because it cannot tell a slow handler from one that has just
 recovered from a stall. A request is shed only when its time is up: just before its deadline, so

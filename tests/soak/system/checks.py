@@ -7,13 +7,17 @@
 2. Every accepted message is handled, dead-lettered or reported through `on_loss` (losses.py).
 3. Loss reports are true, unless the node could not reach whoever had the message (losses.py).
 4. Once its consumer has a free slot and its key is free, a message starts within 15 s, or 45 s
-   after a crash or a healed partition. The same goes for readiness (waits.py).
+   after a crash or a healed partition. The same goes for readiness. A FIFO gap or a missing key
+   delays only its own publisher's messages, and suspected poison messages delay a job by two
+   minutes at most (waits.py).
 5. Every node is healthy 90 s after the last fault, unless the plan leaves a cause in place. A
    keeper whose jobs have no replica is degraded.
 6. A handler runs at most once, and never if the caller got `LinkError`. A call succeeds if a server
-   is ready and reachable, unless the caller stops first.
+   is ready and reachable, unless the caller stops first, or the caller or its chosen server crashes
+   or is cut off.
 7. An exemption names an event, the nodes that it touched and a period (exemptions.py). Its uses
-   are counted, and a graceful plan may use none for a fault.
+   are counted. `--graceful` selects the plans that meet the assumptions of rule 1, which may use
+   none for a fault.
 8. A declared job is handled or listed as failed if its publisher's disk returns, with no exemption.
    The list is true, a retry runs only in its group, and `OutboxFull` means that the outbox was
    nearly full and that nothing was sent (declared.py).

@@ -1,6 +1,8 @@
 """Stops every node gracefully, and starts fewer of them in random order.
 
-This follows the rest of a run, once that has settled and was judged. finished.py has the checks.
+This follows the rest of a run, once that has settled and was judged. finished.py has the checks,
+which do not cover waits, order, or delivery outside the group. The phase needs a durable group, a
+single site and at most 16 nodes. `--without full_restart` omits it.
 """
 
 import asyncio
