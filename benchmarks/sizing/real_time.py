@@ -51,15 +51,17 @@ def measure(load: Load) -> Usage:
             run_phase(addresses[0])  # join
             run_phase(time.monotonic() + LEAD_S)  # warm up
             usages, durations_s = zip(*run_phase(time.monotonic() + LEAD_S), strict=True)
+    elapsed_s = max(durations_s)
+    available_cpu_s = elapsed_s * min(cores for _, cores in cpu_limits())
     busiest = Usage(
         cores=max(each.cores for each in usages),
         memory_mb=max(each.memory_mb for each in usages),
         links=max(each.links for each in usages),
         received_kb_s=max(each.received_kb_s for each in usages),
         sent_kb_s=max(each.sent_kb_s for each in usages),
-        utilization=sum(each.cores for each in usages) / min(cores for _, cores in cpu_limits()),
+        utilization=sum(each.cores for each in usages) * load.run_s / available_cpu_s,
     )
-    for problem in problems(load, busiest, max(durations_s)):
+    for problem in problems(load, busiest, elapsed_s):
         print(f"warning: {load.name} {problem}", file=sys.stderr)
     return busiest
 
