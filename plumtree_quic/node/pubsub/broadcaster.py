@@ -230,20 +230,24 @@ class Broadcaster:
         self._thread_id = get_ident()
         self._check_sendable(driver, payloads, topic)
         deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
-        if self.join_buffer is not None:
+        if (join_buffer := self.join_buffer) is not None:
             is_durable = self._state.store is not None and self._state.store.durable
             receipt = (
                 None
                 if is_durable
-                else self.join_buffer.add(payloads, topic, trace_context, headers, provenance)
+                else join_buffer.add(payloads, topic, trace_context, headers, provenance)
             )
             if receipt is not None:
+                last_seq = receipt.id.seq + len(payloads) - 1
                 if on_sequenced is not None:
-                    on_sequenced(receipt.id.seq, receipt.id.seq + len(payloads) - 1)
+                    on_sequenced(receipt.id.seq, last_seq)
+                if join_buffer.exceeds_window:
+                    await self._wait_until_flushed(join_buffer, last_seq, deadline)
                 return receipt
             error_text = "no seed has responded yet; nothing was sent"
-            flushed = self.join_buffer.done.wait()
-            await self._wait_with_deadline(flushed, deadline, error_text, "seeds")
+            await self._wait_with_deadline(join_buffer.closed.wait(), deadline, error_text, "seeds")
+            error_text = "the send buffer stayed full; nothing was sent"
+            await self._wait_with_deadline(join_buffer.done.wait(), deadline, error_text)
             self._state.driver_for_broadcast(ignores_drain)  # the node may have stopped meanwhile
         index = 0
         first_seq = 0
@@ -301,6 +305,21 @@ class Broadcaster:
         if self.after_send is not None:
             await self.after_send()
         return make_receipt(self._state, topic, self.publisher.epoch, first_seq, last_seq)
+
+    async def _wait_until_flushed(self, buffer: JoinBuffer, last_seq: int, deadline: float) -> None:
+        """Apply backpressure to a buffered call, or its caller could leave with a backlog unsent.
+
+        Unresponsive seeds never make the call time out. Its messages then stay in the buffer.
+        """
+        seed_deadline = deadline if deadline == math.inf else min(deadline, buffer.seed_deadline)
+        with contextlib.suppress(TimedOut):
+            await self._wait_with_deadline(buffer.closed.wait(), seed_deadline, "", "seeds")
+        if buffer.closed.is_set():
+            error_text = f"messages up to {last_seq} are queued, and will still be sent"
+            await self._wait_with_deadline(buffer.done.wait(), deadline, error_text)
+            if buffer.sent_through < last_seq:
+                self._raise_closed("the node was shut down before the broadcast was fully sent")
+        self.stall.since = math.inf
 
     async def _send_large(
         self,

@@ -1,6 +1,7 @@
 """Buffers broadcasts until the node has joined the cluster, then sends them."""
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Sequence
 
@@ -11,6 +12,11 @@ from plumtree_quic.driver.publish.publisher import Publisher
 from plumtree_quic.messages.keys import Provenance
 from plumtree_quic.node.pubsub.receipt import Receipt, make_receipt, update_epoch
 from plumtree_quic.node.state import NodeState
+from plumtree_quic.proto.flow.window import INITIAL_BYTES
+
+# A call with a timeout waits for a seed only this long after the start. It must return well before
+# the node gives up on its seeds (SEED_TIMEOUT_S in node/join.py), when backpressure can fail it.
+SEED_WAIT_S = 2.0
 
 
 @structs.frozen
@@ -31,16 +37,22 @@ class JoinBuffer:
     that they were sent before that member joined, and never request them.
 
     Attributes:
+        closed: set once the buffer accepts no more messages, because it is flushed or abandoned.
         done: set once the buffer has been flushed or abandoned.
+        seed_deadline: the monotonic time until which a call with a timeout waits for a seed.
+        sent_through: the sequence number of the last message that has left the buffer.
     """
 
     _state: NodeState
     _publisher: Publisher
     _max_messages: int
+    closed: asyncio.Event = attrs.field(factory=asyncio.Event)
     done: asyncio.Event = attrs.field(factory=asyncio.Event)
+    seed_deadline: float = attrs.field(factory=lambda: time.monotonic() + SEED_WAIT_S)
+    sent_through: int = 0
     _entries: deque[_BufferedBroadcast] = attrs.field(factory=deque)
     _count: int = 0
-    _is_flushing: bool = False
+    _size_bytes: int = 0
 
     def add(
         self,
@@ -58,9 +70,10 @@ class JoinBuffer:
         last_seq = self._count + len(payloads)
         # Use the lower limit for any topic, because it may be private by the time of the flush.
         needs_chunking = max(map(len, payloads)) > wire.MAX_SEALED_PAYLOAD_BYTES
-        if self._is_flushing or last_seq > self._max_messages or needs_chunking:
+        if self.closed.is_set() or last_seq > self._max_messages or needs_chunking:
             return None
         self._count = last_seq
+        self._size_bytes += sum(map(len, payloads)) + len(headers) * len(payloads)
         # Sequence numbers start at 1, and nothing is sent ahead of the buffered messages.
         receipt = make_receipt(self._state, topic, self._publisher.epoch, first_seq, last_seq)
         self._entries.append(
@@ -71,14 +84,23 @@ class JoinBuffer:
     @property
     def pending(self) -> int:
         """The number of buffered messages."""
-        return sum(len(entry.payloads) for entry in self._entries)
+        return self._count - self.sent_through
+
+    @property
+    def exceeds_window(self) -> bool:
+        """Whether the buffer has accepted more than the first send window is sure to take."""
+        return self._size_bytes > INITIAL_BYTES
 
     async def flush(self) -> None:
         """Send all buffered messages in order."""
-        self._is_flushing = True
+        self.closed.set()
         while self._entries:
-            await self._send(self._entries[0])
-            self._entries.popleft()
+            await self._send(self._entries.popleft())
+
+    def finish(self) -> None:
+        """Wake the waiting calls. Any message that has not been flushed is abandoned."""
+        self.closed.set()
+        self.done.set()
 
     async def _send(self, entry: _BufferedBroadcast) -> None:
         self._state.driver()  # raises if the node has stopped
@@ -94,5 +116,6 @@ class JoinBuffer:
                 entry.topic, batch, entry.trace_context, entry.headers, entry.provenance
             )
             index += accepted_count
+            self.sent_through += accepted_count
             if is_bundle_full:
                 await asyncio.sleep(0)

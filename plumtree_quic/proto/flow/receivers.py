@@ -80,7 +80,9 @@ class Receivers:
         self._epochs: dict[bytes, int] = {}
         self._joined_at: dict[bytes, float] = {}
 
-    def on_member_update(self, key: MemberKey, epoch: int, now: float, *, was_absent: bool) -> bool:
+    def on_member_update(
+        self, key: MemberKey, epoch: int, joined_at: float, *, was_absent: bool
+    ) -> bool:
         """Handle a membership update, and return whether the member has just joined or restarted.
 
         `was_absent` is true if the member was previously unknown or dead, or had left.
@@ -88,7 +90,7 @@ class Receivers:
         prefix = key[:KEY_PREFIX_BYTES]
         is_new = was_absent or self._epochs.get(prefix, epoch) != epoch
         if is_new:
-            self._joined_at[prefix] = now
+            self._joined_at[prefix] = joined_at
         self._epochs[prefix] = epoch
         return is_new
 
