@@ -6,7 +6,7 @@ import attrs
 
 from plumtree_quic import structs
 from plumtree_quic.config.addresses import join_address
-from plumtree_quic.driver.link_stats import mean_delay_s
+from plumtree_quic.driver.link_stats import has_unacked_pushes, mean_delay_s
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.signed import MemberState
@@ -128,6 +128,22 @@ class DriverStatus:
         core = self._driver.core
         lagging = core.tracker.lagging_members()
         return tuple(each for each in lagging if core.table.is_live(member_key(each)))
+
+    def only_member_behind(self) -> NodeId | None:
+        """Return the member that lacks this node's recent messages, if all the others have them.
+
+        A link to another zone carries the messages for all of it, and so implicates no member.
+        """
+        core = self._driver.core
+        behind = set(core.tracker.flow.unconfirmed_members())
+        for peer, tree_link in core.broadcasts.links.by_peer.items():
+            link = self._driver.endpoint.link(peer)
+            is_awaited = not tree_link.cross_zone and core.table.is_live(member_key(peer))
+            if is_awaited and link is not None and has_unacked_pushes(link):
+                behind.add(peer)
+        behind.difference_update(core.tracker.lagging_members())
+        has_others = core.table.alive_count() > 2
+        return behind.pop() if has_others and len(behind) == 1 else None
 
     # --- convergence ------------------------------------------------------------------------------
 

@@ -143,9 +143,17 @@ class Streams:
         """Ignore all further bundles, so that the node's next process fetches them as new."""
         self._driver.core.accepts_bundles = False
 
-    def count_open_gaps(self, now: float) -> None:
-        """Count the messages that are still missing as lost, because the node is closing."""
-        self._driver.perform(self._driver.core.broadcasts.count_open_gaps(now), now)
+    def count_open_gaps(self, now: float, *, has_store: bool) -> None:
+        """Count the messages that are still missing as lost, because the node is closing.
+
+        A store remembers its gaps, which are filled or counted after the restart. It does not
+        remember what peers have announced, so the ends of streams count if no peer offers them.
+        """
+        core = self._driver.core
+        if not has_store:
+            self._driver.perform(core.broadcasts.count_open_gaps(now), now)
+        elif core.accepts_bundles and core.broadcasts.links.by_peer:
+            self._driver.perform(core.broadcasts.count_open_ends(now), now)
 
     # --- reported gaps ----------------------------------------------------------------------------
 
@@ -182,6 +190,28 @@ class Streams:
         if member is not None and member.is_live and member.epoch == bundle.epoch:
             return False  # the bundle may be new, from a clock that is behind
         return streams.is_below_floor(bundle) or self._is_before_join(bundle)
+
+    def is_forgotten(self, stream: StreamKey, first: int, last: int) -> bool:
+        """Whether a gap is a whole stream that this node has seen, or that predates its join.
+
+        A peer with a longer retention can offer streams that this node and its other peers forgot.
+        """
+        if first > 1 or self.highest_seen(stream):
+            return False
+        # A node that has restarted is owed the streams that began during its outage.
+        has_predecessor = self._driver.core.broadcasts.baseline.has_predecessor
+        is_owed = has_predecessor and not self.had_expired_at_join(stream[1])
+        predates_join = self.past_epochs.predates_join(*stream)
+        return last <= self.expired_through(*stream) or (predates_join and not is_owed)
+
+    def had_expired_at_join(self, signed_ms: int) -> bool:
+        """Whether a message of this Unix time was too old to accept when this node joined."""
+        return signed_ms < self.past_epochs.joined_ms - 1000 * self._driver.core.max_age_s
+
+    def highest_seen(self, stream: StreamKey) -> int:
+        """Return the highest sequence number seen in a stream, or 0 if there is none."""
+        known = self._driver.core.broadcasts.streams.by_key.get(stream)
+        return 0 if known is None else known.seen.highest
 
     # --- writes to the store ----------------------------------------------------------------------
 

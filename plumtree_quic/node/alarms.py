@@ -6,12 +6,18 @@ import attrs
 
 from plumtree_quic.driver.reported_gaps import RECURRING_REASONS
 from plumtree_quic.driver.streams import Streams
+from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.node.consumers import Consumers
 from plumtree_quic.observe.losses import Loss, LossWatch
 from plumtree_quic.proto.effects import Missed
+from plumtree_quic.store.contract import StreamKey
 
 # Messages that peers offer although they are too old to deliver. Most were delivered long ago.
 _EXPIRED_REASONS = ("gate_refused", "tree_stale", "tree_forgotten")
+# Limits on the rejected messages that are remembered. The others raise an alarm. Not tuned.
+MAX_JUDGED_STREAMS = 1_024
+MAX_JUDGED_RANGES = 256
 
 
 @attrs.define(eq=False, repr=False)
@@ -22,9 +28,17 @@ class Alarms:
     consumers: Consumers
     watch: LossWatch = attrs.field(factory=LossWatch)
     _expired_count: int = 0
+    # Rejected messages stay missing. These were judged by their topics, so their gap is no news.
+    _judged: dict[StreamKey, Intervals] = attrs.field(factory=dict)
 
     def on_missed(self, missed: Missed) -> None:
         """Judge the increase of a counter, before the next `poll`."""
+        if missed.gaps:
+            self._on_gaps(missed)
+            return
+        bundle = missed.bundle if missed.reason == "gate_refused" else None
+        if bundle is not None and bundle.first > self._streams.highest_seen(missed.stream):
+            self._mark_judged(bundle)
         if missed.reason in _EXPIRED_REASONS and self._streams.is_accounted_for(missed):
             self.watch.excuse(missed.reason, missed.count)
         elif missed.reason == "gate_refused":
@@ -36,6 +50,33 @@ class Alarms:
             self.watch.excuse(missed.reason, missed.count)
         else:
             self._streams.reported_gaps.add(missed.reason, missed.stream, missed.last)
+
+    def on_revoked(self, bundle: Bundle | None) -> None:
+        """Judge a rejected item of a revoked signer. Only a bundle holds messages."""
+        if bundle is None:
+            self.watch.excuse("gate_refused", 1)
+        elif (
+            bundle.last <= self._streams.expired_through(bundle.origin, bundle.epoch)
+            or self._streams.had_expired_at_join(bundle.signed_at)
+            or not self.consumers.need_revoked(bundle)
+        ):
+            self.watch.excuse("gate_refused", 1)
+            self._mark_judged(bundle)
+
+    def _on_gaps(self, missed: Missed) -> None:
+        is_forgotten = self._streams.is_forgotten(missed.stream, *missed.gaps[0])
+        if is_forgotten or not self.consumers.need(missed):
+            self.watch.excuse(missed.reason, missed.count)
+        elif (judged := self._judged.get(missed.stream)) is not None:
+            spans = [span for gap in missed.gaps for span in judged.within(*gap)]
+            self.watch.excuse(missed.reason, Intervals.of(spans).size)
+
+    def _mark_judged(self, bundle: Bundle) -> None:
+        judged = self._judged.setdefault((bundle.origin, bundle.epoch), Intervals())
+        if len(judged) < MAX_JUDGED_RANGES:
+            judged.add(bundle.first, bundle.last)
+        if len(self._judged) > MAX_JUDGED_STREAMS:
+            del self._judged[next(iter(self._judged))]
 
     def poll(self, stats: Mapping[str, int], now: float, *, is_last: bool) -> list[Loss]:
         """See `LossWatch.poll`."""

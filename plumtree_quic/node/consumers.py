@@ -1,7 +1,8 @@
 """Decides whether anything on a node needs the messages that gossip has failed to deliver.
 
 A declared group does not, because its publisher offers each job until it is finished. Every other
-consumer does. In case of doubt, the answer is yes.
+consumer does, and so does a store that the application may read later. In case of doubt, the answer
+is yes.
 """
 
 from __future__ import annotations
@@ -63,6 +64,12 @@ class Consumers:
             return not any(self._is_declared(each, missed.stream) for each in groups)
         return self._need(missed.stream, missed.topics, missed.bundle)
 
+    def need_revoked(self, bundle: Bundle) -> bool:
+        """Like `need`, for a bundle of a revoked signer, which no keeper can make up for."""
+        groups = (each for each in self._groups if _wants(each, bundle.topics))
+        is_job = any(not _has_finished(group, bundle) for group in groups)
+        return is_job or self._need((bundle.origin, bundle.epoch), bundle.topics, bundle)
+
     def need_key(self, origin: NodeId, topic: str, keyless: Iterable[Bundle]) -> bool:
         """Whether a key that some of these bundles lack matters. A live publisher's always does."""
         key = member_key(origin)
@@ -75,6 +82,7 @@ class Consumers:
     def _need(self, stream: StreamKey, topics: Sequence[str], bundle: Bundle | None) -> bool:
         return (
             self._has_subscriber(topics, bundle)
+            or self._is_archive()
             or self._has_durable_subscription()
             or self._is_named_keeper()
             or any(
@@ -89,6 +97,12 @@ class Consumers:
         if self._store is None and bundle is not None and self._driver.streams.is_history(bundle):
             return False
         return self._delivery.has_on_deliver or self._delivery.subscriptions.has_subscribed(topics)
+
+    def _is_archive(self) -> bool:
+        """Whether the node has a store that no group accounts for, so `since=` may read it."""
+        keeper = self._discovery.keeper
+        has_declared = keeper is not None and bool(keeper.directory.declared)
+        return self._store is not None and not (has_declared or any(True for _ in self._groups))
 
     def _has_durable_subscription(self) -> bool:
         """The store does not record their topics, and a custom store may not list them at all."""

@@ -37,6 +37,7 @@ from plumtree_quic.observe.publish_stall import PublishStall
 from plumtree_quic.observe.readiness import IsolationTracker, evaluate_readiness
 from plumtree_quic.observe.rejected_signers import RejectedSigners
 from plumtree_quic.observe.replacements import Replacements
+from plumtree_quic.observe.slow_member import SlowMemberDetector
 from plumtree_quic.observe.windows import WINDOW_S, CounterWindow, RecentNodes
 from plumtree_quic.proto.broadcast.plumtree import REPAIR_WINDOW_S
 from plumtree_quic.proto.effects import (
@@ -104,6 +105,7 @@ class NodeStatus:
     _replacements: Replacements = attrs.field(factory=Replacements)
     _newcomers: RecentNodes = attrs.field(factory=lambda: RecentNodes(CONNECT_GRACE_S))
     _catch_up: CatchUpMonitor = attrs.field(factory=CatchUpMonitor)
+    _slow: SlowMemberDetector = attrs.field(factory=SlowMemberDetector)
     _links_up: int = 0
     _started_at: float = attrs.field(init=False)
     # Publishers that stopped waiting for this node, because it was too slow.
@@ -188,6 +190,8 @@ class NodeStatus:
         self._replacements.prune(self._state_of, now)
         self._isolation.update(self._driver_status.live_link_count(), now)
         self.access.update(now)
+        is_held = self._stall.is_held_by_peers
+        self._slow.sample(self._driver_status.only_member_behind() if is_held else None)
         if self._rejected_signers:
             trees = self._driver_status.trees()
             self._rejected_signers.expire({origin: tree.received_at for origin, tree in trees}, now)
@@ -208,9 +212,8 @@ class NodeStatus:
         """
         now = time.monotonic()
         is_last = self._delivery.is_closed
-        # A store remembers its gaps, which are filled or counted after the restart.
-        if is_last and self._store is None:
-            self._delivery.streams.count_open_gaps(now)
+        if is_last:
+            self._delivery.streams.count_open_gaps(now, has_store=self._store is not None)
         losses = self.alarms.poll(self._message_stats(), now, is_last=is_last)
         for loss in losses:
             self._events.emit_loss(loss)
@@ -379,6 +382,7 @@ class NodeStatus:
         cert = credentials.first_to_expire if self._is_chain_overdue(utc_now) else credentials.leaf
         ahead = clock_skew.ahead(now)
         behind = clock_skew.behind(now)
+        slow_member = self._slow.member
         return NodeSnapshot(
             **attrs.asdict(driver, recurse=False),
             replaced=len(self.replaced_members()),
@@ -387,6 +391,7 @@ class NodeStatus:
             lagging_behind=self._lagging_behind.nodes(now),
             stalled_s=self._stall.seconds(now),
             bottleneck=self._stall.cause,
+            slow_member=slow_member if slow_member and self._is_live(slow_member) else None,
             is_joining=self.has_join_started and not self.has_join_finished,
             has_joined=self.has_join_finished,
             isolated_s=self._isolation.update(driver.links, now),
@@ -460,6 +465,7 @@ class NodeStatus:
             **self._message_stats(),
             **self._events.stats(),
             **self._driver_status.stats(),
+            **self._stall.stats(time.monotonic()),
             "files_unusable": int(bool(self._reloader.disk_error)),
             "certificate_not_before": int(cert.not_valid_before_utc.timestamp()),
             "certificate_not_after": int(cert.not_valid_after_utc.timestamp()),

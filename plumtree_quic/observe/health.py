@@ -126,6 +126,7 @@ class NodeSnapshot(DriverSnapshot):
         partition_summary: describes the failed members, if they make up half of the cluster.
         lagging_behind: the publishers that no longer wait for this node, because it is too slow.
         stalled_s, bottleneck: how long all broadcasts have been blocked, and by what.
+        slow_member: the member that keeps holding broadcasts back, while the others keep up.
         is_joining: the first call to `join` is still in progress.
         has_joined: a call to `join` has finished.
         isolated_s: how long the node has had no link.
@@ -166,6 +167,7 @@ class NodeSnapshot(DriverSnapshot):
     lagging_behind: tuple[NodeId, ...] = ()
     stalled_s: float = 0.0
     bottleneck: Bottleneck = "links"
+    slow_member: NodeId | None = None
     is_joining: bool = False
     has_joined: bool = True
     isolated_s: float = 0.0
@@ -396,6 +398,11 @@ def _backpressure(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Fi
         }[snapshot.bottleneck]
         yield _degraded(
             f"every broadcast() has blocked or timed out for {snapshot.stalled_s:.0f} s: {cause}"
+        )
+    if snapshot.slow_member and snapshot.slow_member not in snapshot.lagging:
+        yield _degraded(
+            f"broadcast() keeps waiting for {snapshot.slow_member}, while the other members keep "
+            "up: give that member more CPU, disk speed or bandwidth, or stop it"
         )
     if snapshot.lagging:
         yield _degraded(

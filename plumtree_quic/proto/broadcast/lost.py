@@ -2,7 +2,8 @@
 
 If a node is partitioned for longer than its peers retain messages, it is left with gaps in a
 stream's sequence numbers, which only a subscriber that requires ordering would notice. This module
-counts such gaps but leaves them open, so a late message is still delivered.
+counts such gaps but leaves them open, so a late message is still delivered. lost_ends.py counts the
+messages that are missing after the last one that arrived.
 """
 
 from collections.abc import Callable, Mapping
@@ -29,6 +30,7 @@ class LostMessageCounter:
     Args:
         started_ms: when this process started, as a Unix time.
         first_offered: returns the lowest missing message of a stream that a peer offers, or inf.
+        max_wait_s: how long an offer can delay a report. By then, the messages are too old anyway.
 
     Attributes:
         interval_s: the scan interval, and the age at which a gap counts as lost.
@@ -40,10 +42,13 @@ class LostMessageCounter:
     _started_ms: int
     _streams: Mapping[StreamKey, Stream]
     _first_offered: Callable[[StreamKey], float]
+    _max_wait_s: float = inf
     check_at: float = inf
     joining_until: float = inf
     # The highest sequence number of each stream with unsettled gaps, at the last scan.
     _last_highest: dict[StreamKey, int] = attrs.field(factory=dict)
+    # For each of those streams, a time at which to give up, and up to which sequence number.
+    _deadlines: dict[StreamKey, tuple[float, int]] = attrs.field(factory=dict)
     # The start of each stream's lowest large message that has had a chunk since the last scan.
     _first_chunked: dict[StreamKey, int] = attrs.field(factory=dict)
     _missed: list[Missed] = attrs.field(factory=list)
@@ -79,17 +84,30 @@ class LostMessageCounter:
         self._first_chunked[key] = min(first, self._first_chunked.get(key, first))
 
     def check(self, now: float, *, is_uncertain: bool) -> int:
-        """Return the number of newly lost messages: none if it is uncertain what peers offer."""
+        """Return the number of newly lost messages.
+
+        `is_uncertain` means that the offers are not all known, so only overdue gaps count.
+        """
         last_highest = self._last_highest
+        deadlines = self._deadlines
         self._last_highest = {}
+        self._deadlines = {}
         newly_lost = 0
         for key, stream in self._streams.items():
             if not stream.seen.gaps:
                 continue
+            give_up_at, overdue_seq = deadlines.get(key, (inf, 0))
+            if give_up_at <= now:
+                newly_lost += self._settle(stream, overdue_seq, inf)
             if not is_uncertain:
-                newly_lost += self._settle(stream, last_highest.get(key, 0))
+                offered = self._first_offered(key)
+                newly_lost += self._settle(stream, last_highest.get(key, 0), offered)
             if _unsettled_gaps(stream):
                 self._last_highest[key] = stream.seen.highest
+                if stream.settled_through >= overdue_seq:
+                    give_up_at = now + self._max_wait_s
+                    overdue_seq = stream.seen.highest
+                self._deadlines[key] = (give_up_at, overdue_seq)
         self._first_chunked.clear()
         self.check_at = now + self.interval_s if self._last_highest else inf
         return newly_lost
@@ -102,8 +120,13 @@ class LostMessageCounter:
                 successor = stream.cached.find(last + 1)
                 if successor is not None and now - successor.received_at < REORDER_WINDOW_S:
                     break
-                newly_lost += self._settle(stream, last)
+                newly_lost += self._settle(stream, last, self._first_offered(stream.key))
         return newly_lost
+
+    def settle(self, stream: Stream) -> None:
+        """Count all gaps of a stream that is about to be discarded."""
+        self._first_chunked.pop(stream.key, None)
+        self._settle(stream, stream.seen.highest, inf)
 
     def pop_missed(self) -> list[Missed]:
         """Return the messages that were counted since the last call, by stream."""
@@ -111,18 +134,18 @@ class LostMessageCounter:
         self._missed = []
         return missed
 
-    def _settle(self, stream: Stream, max_seq: int) -> int:
+    def _settle(self, stream: Stream, max_seq: int, first_offered: float) -> int:
         """Count the missing messages up to `max_seq`, stopping at one that may still arrive."""
-        expected = min(self._first_offered(stream.key), self._first_chunked.get(stream.key, inf))
+        expected = min(first_offered, self._first_chunked.get(stream.key, inf))
         start = stream.settled_through + 1
         end = int(min(max_seq, expected - 1))
         if end < start:
             return 0
         stream.settled_through = end
-        count = sum(last - first + 1 for first, last in stream.seen.missing(start, end))
-        if count:
-            self._missed.append(Missed("tree_ids_missed", stream.key, count))
-        return count
+        missed = Missed.of_gaps(stream.key, stream.seen.missing(start, end))
+        if missed.count:
+            self._missed.append(missed)
+        return missed.count
 
 
 def _unsettled_gaps(stream: Stream) -> list[Range]:

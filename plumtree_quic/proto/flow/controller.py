@@ -18,7 +18,7 @@ from math import inf
 import attrs
 
 from plumtree_quic import structs
-from plumtree_quic.ids import MemberKey
+from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.proto.effects import CaughtUp, Effect, MemberLagging
 from plumtree_quic.proto.flow.coverage import KEY_PREFIX_BYTES
@@ -165,6 +165,12 @@ class FlowController:
         bounds = [state.window.in_flight for state in self._lanes.values()]
         spans = [span for span in bounds if span is not None]
         return (min(span[0] for span in spans), max(span[1] for span in spans)) if spans else None
+
+    def unconfirmed_members(self) -> list[NodeId]:
+        """Return the members that have yet to confirm an open query."""
+        queries = [state.query for state in self._lanes.values() if state.query is not None]
+        prefixes = {each for query in queries for each in query.required - query.elapsed_s.keys()}
+        return self.receivers.node_ids(prefixes)
 
     def on_member_unavailable(self, key: MemberKey) -> bool:
         """Stop waiting for a suspect, dead or departed member.

@@ -480,10 +480,20 @@ class Puller:
         # "Gone" replies are cheap, so skip their pause, and enlarge pages until messages arrive.
         self.pacer.last_page_ids = max(0, self.pacer.last_page_ids - (span[1] - span[0] + 1))
         link.page_ids = min(MAX_PAGE_IDS, 2 * link.page_ids)
-        state = self._entry_state(link, key)
+        self.skip(peer, key, span)
+
+    def skip(self, peer: NodeId, key: StreamKey, span: Range) -> None:
+        """Do not request `span` from `peer` again, until `retry_skipped` is called."""
+        state = self._entry_state(self._links[peer], key)
         state.backoff.reset()
         if len(state.gone) < MAX_DIGEST_RANGES_PER_ENTRY or not state.gone.opens_gap(*span):
             state.gone.add(*span)
+
+    def retry_skipped(self) -> None:
+        """Request whatever the next digests list, because a revocation may have been lifted."""
+        for link in self._links.values():
+            for state in link.entries.values():
+                state.gone = Intervals()
 
     def on_busy(self, peer: NodeId, now: float) -> None:
         """Count a BUSY rejection toward the peer's backoff."""

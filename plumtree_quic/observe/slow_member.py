@@ -1,0 +1,34 @@
+"""Detects a member that keeps holding this node's broadcasts back while the others keep up."""
+
+from collections import Counter, deque
+
+import attrs
+
+from plumtree_quic.ids import NodeId
+
+# A member is slow if it alone was behind in MIN_SAMPLES of the last SAMPLE_COUNT. That is more than
+# a crash or a restart causes.
+SAMPLE_COUNT = 30
+MIN_SAMPLES = 10
+# Equally fast members take turns at being last, so it needs this many times the samples of any
+# other.
+MIN_LEAD = 4
+
+
+@attrs.define(eq=False, repr=False)
+class SlowMemberDetector:
+    """Samples whom `broadcast()` is waiting for.
+
+    Attributes:
+        member: the slow member, if there is one.
+    """
+
+    member: NodeId | None = None
+    _samples: deque[NodeId | None] = attrs.field(factory=lambda: deque(maxlen=SAMPLE_COUNT))
+
+    def sample(self, awaited: NodeId | None) -> None:
+        """Record the only member that a call is waiting for, if any. Call once a second."""
+        self._samples.append(awaited)
+        ranking = Counter(filter(None, self._samples)).most_common(2)
+        threshold = max([MIN_SAMPLES, *(MIN_LEAD * count for _, count in ranking[1:])])
+        self.member = next((member for member, count in ranking if count >= threshold), None)
