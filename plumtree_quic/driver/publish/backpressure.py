@@ -12,6 +12,8 @@ traffic, which it has been carrying, its peer is in trouble. It is then marked c
 Credit is also withheld temporarily from a peer that exceeds its request quota (auth/quota.py).
 """
 
+from math import inf
+
 import attrs
 
 from plumtree_quic import structs
@@ -31,6 +33,8 @@ STALLED_S = 2.0
 # by less than a factor of STEADY_GROWTH from one to the other.
 STEADY_PERIOD_S = 1.0
 STEADY_GROWTH = 2
+# A peer is silent after this many probe timeouts without an ACK, as in RFC 9002, section 7.6.1.
+SILENT_PTOS = 3
 
 _PeerLane = tuple[NodeId, Lane]
 _PUSH_LANES = (Lane.GOSSIP, Lane.BULK)
@@ -52,7 +56,7 @@ class _Traffic:
     period_index: float = 0.0
     size: int = 0
     previous_size: int = 0
-    waited_at: float = float("-inf")
+    waited_at: float = -inf
 
     def is_steady(self, now: float) -> bool:
         has_waited = self.waited_at >= (now // STEADY_PERIOD_S - 1) * STEADY_PERIOD_S
@@ -71,7 +75,7 @@ class Backpressure:
     _endpoint: EndpointProtocol
     _counters: Counters
     is_store_backlogged: bool = False
-    next_check_at: float = float("inf")
+    next_check_at: float = inf
     # Ordered by the time of the last check, oldest first.
     _blocked: dict[_PeerLane, _BlockedLane] = attrs.field(factory=dict)
     # For each full lane, the peers whose bundles are queued on it.
@@ -88,16 +92,29 @@ class Backpressure:
     )
 
     def is_writable(self, lane: Lane) -> bool:
-        """Return whether no link is full on `lane`, and at most half of the links are congested."""
+        """Return whether no link is full on `lane`, and the congested ones are not the majority."""
         if not (self._blocked or self._congested):
             # Fast path: the publisher calls this for every message.
             return True
-        return not self.is_blocked(lane) and self._spare_links(lane) >= 0
+        return not self.is_blocked(lane) and not self._is_mostly_congested(lane)
 
-    def _spare_links(self, lane: Lane) -> int:
-        """Return how many more links can be congested on `lane` without being the majority."""
-        congested_count = sum(congested_lane is lane for _, congested_lane in self._congested)
-        return len(self._endpoint.links()) // 2 - congested_count
+    def _is_mostly_congested(self, lane: Lane, *also: NodeId) -> bool:
+        """Return whether most links are congested on `lane`, counting those to `also` as congested.
+
+        The bottleneck is then probably a path that they share, and waiting relieves it. That does
+        not help a peer that has gone silent while others respond, so its link is left out.
+        """
+        links = self._endpoint.links()
+        peers = {peer for peer, each in self._congested if each is lane}.union(also)
+        if 2 * len(peers) <= len(links):
+            return False
+        acked_at = max((link.last_ack_at for link in links if link.peer not in peers), default=-inf)
+        silent_count = sum(
+            link.last_ack_at + SILENT_PTOS * link.path().pto_s < acked_at
+            for link in links
+            if link.peer in peers
+        )
+        return 2 * (len(peers) - silent_count) > len(links) - silent_count
 
     def is_blocked(self, lane: Lane) -> bool:
         """Return whether any link is full on `lane`. A link blocks for at most MAX_BLOCKED_S."""
@@ -127,7 +144,7 @@ class Backpressure:
             return True
         if peer_lane not in self._blocked:
             traffic = self._traffic[lane]
-            if traffic.is_steady(now) and self._spare_links(lane) > 0:
+            if traffic.is_steady(now) and not self._is_mostly_congested(lane, link.peer):
                 self._mark_congested(link.peer, lane, now)
                 return True
             traffic.waited_at = now
@@ -202,7 +219,7 @@ class Backpressure:
             self._mark_congested(peer, lane, now)
             newly_congested.append(peer_lane)
         oldest = next(iter(self._blocked.values()), None)
-        next_check_at = oldest.checked_at + BLOCKED_S if oldest is not None else float("inf")
+        next_check_at = oldest.checked_at + BLOCKED_S if oldest is not None else inf
         deadlines = (next_check_at, *self._paused_until.values(), *self._stalls_at.values())
         self.next_check_at = min(deadlines)
         return newly_congested
