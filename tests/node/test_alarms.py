@@ -103,6 +103,26 @@ async def test_gap_alarms_only_with_a_consumer_besides_declared_groups(kind):
         assert metric(reader, "loss_alarms", "tree_ids_missed") == (3 if kind else 0)
 
 
+@pytest.mark.parametrize("role", ["archive", "replica", "publisher"])
+@virtual
+async def test_store_is_a_consumer_unless_its_node_serves_or_declares_a_group(role):
+    losses = Losses()
+    async with (
+        cluster(1, config=CONFIG) as net,
+        publisher(net) as web,
+        net.node("reader", delegate=losses, store=Disk()) as reader,
+    ):
+        if role == "replica":
+            join_group(reader)
+        elif role == "publisher":
+            reader.keep_for("h", topics="other", replicas="/node/other")
+        await reader.ready()
+        await miss_three(web, reader)
+        await asyncio.sleep(4 * TTL_S)
+        assert reader.stats()["tree_ids_missed"] == 3
+        assert losses.counts == ({"tree_ids_missed": 3} if role == "archive" else {})
+
+
 @virtual
 async def test_fifo_group_alarms_only_for_the_publisher_that_has_not_declared_it():
     losses = Losses()
@@ -220,6 +240,7 @@ async def test_clients_subscription_counts_until_the_store_forgets_it(pki, tmp_p
         serving(pki, tmp_path, store=SqliteStore(path)) as node,
         AsyncClient(tmp_path) as client,
     ):
+        node.keep_for("g", topics="other", replicas="/node/other")  # or its store would count
         await client.broadcast(b"job", TOPIC)
         assert not would_alarm(node)
         async with client.subscribe(TOPIC):
@@ -332,23 +353,23 @@ async def test_expired_history_causes_no_alarm_or_security_warning(caplog):
     assert (losses.counts, logged(caplog, "signature.refused")) == ({}, [])
 
 
-@pytest.mark.parametrize("subscribes", [False, True])
+@pytest.mark.parametrize("declares", [False, True])
 @virtual
-async def test_last_message_that_expired_during_an_outage_alarms_once(subscribes, caplog):
+async def test_last_message_that_expired_during_an_outage_alarms_once(declares, caplog):
     alarms = []
-    store = MemoryStore(retention_s=TTL_S)
+    store = Disk(retention_s=TTL_S)
     async with cluster(1, config=CONFIG) as net, publisher(net, retention=3600) as web:
         for run in range(3):
             losses = Losses()
             async with net.node("reader", delegate=losses, store=store) as reader:
-                if subscribes:
-                    reader.subscriber(TOPIC, ignore)
-                await asyncio.sleep(TTL_S)
+                if declares:
+                    reader.keep_for("h", topics="other", replicas="/node/other")
+                await asyncio.sleep(4 * TTL_S)
                 assert reader.stats()["gate_refused"] == (run > 0)
             alarms.append(losses.counts)
             if run == 0:
                 await publish(web, 1, TOO_OLD_S)
-    assert alarms == [{}, {"bundles_expired": 1} if subscribes else {}, {}]
+    assert alarms == [{}, {} if declares else {"bundles_expired": 1}, {}]
     assert logged(caplog, "signature.refused") == []
 
 

@@ -1,9 +1,10 @@
 """Counts the lost end of a stream: messages that peers have announced, but that never arrived.
 
 No later message reveals this loss, as it does a gap (lost.py). The only evidence is unsigned: an
-IHAVE, a digest or a coverage query. So an announcement moves no position, and is forgotten once it
-has been counted. A false one can then cause a false report, but cannot hide a real loss. The price
-is that the same messages count again if they are announced again, or turn into a gap.
+IHAVE, a digest or a coverage query. So a claim moves no position, and once it has been counted,
+only the same claim from the same peer is ignored. A false one can then cause a false report, but
+cannot hide a real loss. The price is that messages count again if another peer announces them
+later, or if they turn into a gap.
 """
 
 from collections.abc import Callable, Mapping
@@ -12,15 +13,21 @@ from math import inf
 import attrs
 
 from plumtree_quic import structs
+from plumtree_quic.ids import NodeId
 from plumtree_quic.proto.broadcast.lost import REORDER_WINDOW_S
 from plumtree_quic.proto.broadcast.missing import StreamKey
 from plumtree_quic.proto.broadcast.streams import Stream
 from plumtree_quic.proto.effects import Missed
 
+# A peer caches a message for one interval. The rest is a margin for peers that received it late.
+QUIET_INTERVALS = 1.5
 # Beyond this, the oldest end is counted at once. As many streams as a baseline can have.
 MAX_ENDS = 16_384
 # The most messages per report. A float, as in Prometheus, ignores small additions to a huge count.
 MAX_COUNT = 1 << 20
+
+# A peer, and whether its claim was a query. Those are kept apart, because peers relay false ones.
+_Source = tuple[NodeId, bool]
 
 
 @structs.define(eq=False)
@@ -30,19 +37,21 @@ class _End:
     Attributes:
         announced_at: when `last` was raised.
         stalled_at: since when `first` has stayed the same, as far as the scans show.
+        claims: the last message according to each source.
     """
 
     first: int
     last: int
     announced_at: float
     stalled_at: float
+    claims: dict[_Source, int] = attrs.field(factory=dict)
 
 
 @attrs.define(eq=False, repr=False)
 class LostEnds:
     """Scans the incomplete streams every `interval_s`.
 
-    An end is lost if no peer offers it, and its stream has been quiet for `interval_s`. After
+    An end is lost if no peer offers it, and its stream has been quiet for QUIET_INTERVALS. After
     `max_wait_s` without progress, it is lost whatever the peers say.
 
     Args:
@@ -60,30 +69,35 @@ class LostEnds:
     _first_offered: Callable[[StreamKey], float]
     check_at: float = inf
     _ends: dict[StreamKey, _End] = attrs.field(factory=dict)
+    # The latest MAX_ENDS claims that were counted, oldest first.
+    _counted: dict[tuple[StreamKey, _Source, int], None] = attrs.field(factory=dict)
     _missed: list[Missed] = attrs.field(factory=list)
 
-    def on_announced(self, key: StreamKey, last: int, now: float) -> None:
-        """Record a peer's claim that a stream has reached `last`."""
-        if (end := self._ends.get(key)) is not None:
-            if last > end.last:
-                end.last = last
-                end.announced_at = now
-            return
-        first = self._first_unseen(key)
-        # A node does not deliver the messages of its own earlier processes.
-        if last < first or key[0] == self._local_key[0]:
-            return
-        if len(self._ends) >= MAX_ENDS:
-            self.settle(next(iter(self._ends)))
-        self._ends[key] = _End(first, last, now, now)
-        self.check_at = min(self.check_at, now + self._interval_s)
+    def on_announced(self, peer: NodeId, key: StreamKey, last: int, now: float) -> None:
+        """Record a peer's claim that it holds the message `last` of a stream."""
+        self._add((peer, False), key, last, now)
 
-    def on_queried(self, key: StreamKey, last: int, now: float) -> None:
+    def on_queried(self, peer: NodeId, key: StreamKey, last: int, now: float) -> None:
         """Like `on_announced`, for a coverage query, which can name messages of any age."""
         stream = self._streams.get(key)
         has_received = stream is not None and stream.seen.highest > stream.baseline.highest
         if has_received or key[1] > self._local_key[1]:
-            self.on_announced(key, last, now)
+            self._add((peer, True), key, last, now)
+
+    def _add(self, source: _Source, key: StreamKey, last: int, now: float) -> None:
+        first = self._first_unseen(key)
+        # A node does not deliver the messages of its own earlier processes.
+        if last < first or key[0] == self._local_key[0] or (key, source, last) in self._counted:
+            return
+        if (end := self._ends.get(key)) is None:
+            if len(self._ends) >= MAX_ENDS:
+                self.settle(next(iter(self._ends)))
+            end = self._ends[key] = _End(first, last, now, now)
+            self.check_at = min(self.check_at, now + self._interval_s)
+        elif last > end.last:
+            end.last = last
+            end.announced_at = now
+        end.claims[source] = max(last, end.claims.get(source, 0))
 
     def check(self, now: float, *, is_uncertain: bool) -> None:
         """Count the ends that are lost. `is_uncertain` means that the offers are not all known."""
@@ -91,7 +105,8 @@ class LostEnds:
             if (first := self._first_unseen(key)) != end.first:
                 end.first = first
                 end.stalled_at = now
-            is_quiet = max(end.announced_at, end.stalled_at) + self._interval_s <= now
+            quiet_s = now - max(end.announced_at, end.stalled_at)
+            is_quiet = quiet_s > QUIET_INTERVALS * self._interval_s
             if (
                 first > end.last
                 or end.stalled_at + self._max_wait_s <= now
@@ -101,7 +116,7 @@ class LostEnds:
         self.check_at = now + self._interval_s if self._ends else inf
 
     def check_before_stop(self, now: float) -> None:
-        """Like `check`, for a node that has no time left to wait for `interval_s`."""
+        """Like `check`, for a node that has no time left to wait."""
         for key, end in list(self._ends.items()):
             stream = self._streams.get(key)
             newest = None if stream is None else stream.cached.find(stream.seen.highest)
@@ -110,12 +125,16 @@ class LostEnds:
                 self.settle(key)
 
     def settle(self, key: StreamKey) -> None:
-        """Count whatever is missing of a stream's announced end, and forget the announcements."""
+        """Count whatever is missing of a stream's announced end, and stop tracking it."""
         end = self._ends.pop(key, None)
         first = self._first_unseen(key)
-        if end is not None and first <= end.last:
-            last = min(end.last, first + MAX_COUNT - 1)
-            self._missed.append(Missed.of_gaps(key, [(first, last)]))
+        if end is None or first > end.last:
+            return
+        self._missed.append(Missed.of_gaps(key, [(first, min(end.last, first + MAX_COUNT - 1))]))
+        for source, last in end.claims.items():
+            self._counted[key, source, last] = None
+        while len(self._counted) > MAX_ENDS:
+            del self._counted[next(iter(self._counted))]
 
     def pop_missed(self) -> list[Missed]:
         """Return the messages that were counted since the last call, by stream."""

@@ -1,5 +1,7 @@
 """Backpressure: a parent is paused while its bundles fill a child's link, but not indefinitely."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from plumtree_quic.driver.counters import Counters
@@ -18,6 +20,10 @@ PARENT, CHILD, OTHER = (NodeId(f"spiffe://test/node/{name}") for name in "abc")
 class Link:
     def __init__(self, peer):
         self.peer, self.held, self.consumed = peer, {}, 0
+        self.last_ack_at = 0.0
+
+    def path(self):
+        return SimpleNamespace(pto_s=0.03)
 
     def withhold_credit(self, lane, held):
         self.held[lane] = held
@@ -108,6 +114,22 @@ def test_publisher_waits_once_most_links_are_congested(endpoint, backpressure):
     assert not backpressure.is_writable(Lane.GOSSIP)
     assert backpressure.on_writable(OTHER, Lane.GOSSIP)
     assert backpressure.is_writable(Lane.GOSSIP)
+
+
+@pytest.mark.parametrize(
+    ("last_acks", "is_writable"),
+    [((2.0, 0.0, 0.0), True), ((2.0, 0.0, 2.0), True), ((2.0, 1.95, 1.95), False)],
+    ids=["both silent", "one silent", "both slow"],
+)
+def test_silent_peers_do_not_make_a_majority(endpoint, backpressure, last_acks, is_writable):
+    backpressure.on_full(endpoint.link(OTHER), Lane.GOSSIP, None, 0.0)
+    backpressure.advance(BLOCKED_S)
+    for link, acked_at in zip(endpoint.links(), last_acks, strict=True):
+        link.last_ack_at = acked_at
+    assert backpressure.is_writable(Lane.GOSSIP) == is_writable
+    backpressure.on_full(endpoint.link(PARENT), Lane.GOSSIP, None, 2.0)
+    backpressure.advance(2.0 + BLOCKED_S)
+    assert not backpressure.is_writable(Lane.GOSSIP)
 
 
 def test_all_peers_are_paused_while_the_disk_is_full(endpoint, backpressure):

@@ -115,3 +115,28 @@ async def test_silent_member_delays_large_messages_by_one_timeout():
         with net.partition(troubled):
             assert await publish(publisher, "files", 4, rate=4, size=100_000) < 0.6
         assert len(await take_all(messages, 10)) == 16
+
+
+@virtual
+async def test_publisher_keeps_its_rate_while_half_of_the_cluster_is_down():
+    async with cluster(4, config=PlumtreeConfig()) as net:
+        publisher, reader, *others = net
+        messages = reader.subscribe("prices")
+        await publish(publisher, "warm-up", 4)
+        for node in others:
+            net.crash(node)
+        assert await publish(publisher, "prices", 10) < 0.05
+        assert len(await take_all(messages, 0.05)) == 10 * RATE
+
+
+@virtual
+async def test_burst_on_a_healthy_link_does_not_wait_for_the_next_batch_of_ihaves():
+    async with cluster(4, config=PlumtreeConfig()) as net:
+        publisher, *readers = net
+        subscriptions = [reader.subscribe("burst") for reader in readers]
+        await publish(publisher, "warm-up", 4)
+        for _ in range(15):
+            await publisher.broadcast(Random(1).randbytes(32_000), "burst")
+        await asyncio.sleep(0.02)
+        assert publisher.stats()["congested"] > 0
+        assert [each.pending for each in subscriptions] == [15] * 3

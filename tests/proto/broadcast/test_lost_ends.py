@@ -1,0 +1,102 @@
+"""Announced messages that follow the last one received are counted once they cannot arrive."""
+
+from math import inf
+
+import pytest
+
+from plumtree_quic.intervals import Intervals
+from plumtree_quic.proto.broadcast import lost_ends
+from plumtree_quic.proto.broadcast.lost_ends import MAX_COUNT, LostEnds
+from plumtree_quic.proto.broadcast.streams import Origin, Stream
+from tests.rigs.broadcast import key, node
+
+INTERVAL_S = 60.0
+MAX_WAIT_S = 300.0
+STARTED_MS = 1_000
+KEY = (key("o"), 1)
+PEER = node("p")
+
+
+def counter(*seen, offered=inf):
+    stream = Stream(KEY, Origin(key("o")), Intervals.of(seen))
+    local_key = (key("me"), STARTED_MS)
+    return LostEnds(INTERVAL_S, MAX_WAIT_S, local_key, {KEY: stream}, lambda _: offered), stream
+
+
+def scan(ends, is_uncertain=False):
+    ends.check(ends.check_at, is_uncertain=is_uncertain)
+    return [gap for missed in ends.pop_missed() for gap in missed.gaps]
+
+
+def scan_twice(ends):
+    return scan(ends) + scan(ends)
+
+
+def test_end_is_counted_without_moving_any_position():
+    ends, stream = counter((1, 10))
+    ends.on_announced(PEER, KEY, 15, 0.0)
+    assert [scan(ends), scan(ends)] == [[], [(11, 15)]]
+    assert (stream.seen.ranges(), stream.settled_through, ends.check_at) == ([(1, 10)], 0, inf)
+
+
+@pytest.mark.parametrize(
+    ("kind", "peer", "last", "is_counted"),
+    [
+        ("on_queried", PEER, 15, False),
+        ("on_queried", PEER, 14, True),
+        ("on_queried", node("q"), 15, True),
+        ("on_announced", PEER, 15, True),
+    ],
+)
+def test_only_the_same_claim_from_the_same_peer_is_not_counted_again(kind, peer, last, is_counted):
+    ends, _ = counter((1, 10))
+    ends.on_queried(PEER, KEY, 15, 0.0)
+    assert scan_twice(ends) == [(11, 15)]
+    getattr(ends, kind)(peer, KEY, last, 2 * INTERVAL_S)
+    assert scan_twice(ends) == [(11, last)] * is_counted
+
+
+def test_end_is_not_counted_while_its_messages_keep_arriving():
+    ends, stream = counter((1, 10))
+    ends.on_announced(PEER, KEY, 20, 0.0)
+    for seq in range(11, 21):
+        stream.seen.add(seq, seq)
+        assert scan(ends) == []
+    assert ends.check_at == inf
+
+
+@pytest.mark.parametrize(("offered", "is_uncertain"), [(15, False), (inf, True)])
+def test_offer_delays_the_report_only_until_the_messages_are_too_old(offered, is_uncertain):
+    ends, _ = counter((1, 10), offered=offered)
+    ends.on_announced(PEER, KEY, 15, 0.0)
+    assert [scan(ends, is_uncertain) for _ in range(5)] == [[], [], [], [], [(11, 15)]]
+
+
+def test_history_and_own_messages_are_not_counted():
+    ends, stream = counter()
+    stream.settled_through = 10
+    ends.on_announced(PEER, KEY, 10, 0.0)
+    ends.on_announced(PEER, (key("me"), STARTED_MS - 1), 10, 0.0)
+    assert ends.check_at == inf
+
+
+@pytest.mark.parametrize(
+    ("stream", "has_received", "expected"),
+    [(KEY, False, []), (KEY, True, [(12, 15)]), ((key("o"), STARTED_MS + 1), False, [(1, 15)])],
+)
+def test_query_counts_only_if_its_messages_cannot_predate_the_join(stream, has_received, expected):
+    ends, known = counter((1, 10 + has_received))
+    known.baseline.add(1, 10)
+    ends.on_queried(PEER, stream, 15, 0.0)
+    assert scan_twice(ends) == expected
+
+
+def test_flood_of_false_announcements_is_bounded_and_displaces_no_report(monkeypatch):
+    monkeypatch.setattr(lost_ends, "MAX_ENDS", 3)
+    ends, _ = counter((1, 10))
+    ends.on_announced(PEER, KEY, 15, 0.0)
+    for epoch in range(10):
+        ends.on_announced(PEER, (key("false"), epoch), 1 << 60, 0.0)
+    assert len(ends._ends) == 3
+    assert scan_twice(ends) == [(11, 15)] + [(1, MAX_COUNT)] * 10
+    assert len(ends._counted) == 3
