@@ -47,7 +47,7 @@ GROUPS = (
         "A publisher stops waiting for a member that lags for too long, and that member can then "
         "miss messages. See [Backpressure](delivery.md#backpressure). Rely on the publisher's "
         "metrics: over a slow link, the lagging member may never be notified.",
-        "members_behind members_left_behind members_caught_up fell_behind",
+        "broadcast_wait_ members_behind members_left_behind members_caught_up fell_behind",
     ),
     (
         "Subscribers and groups",
@@ -123,6 +123,8 @@ does not allow some of this node's peers to relay. Otherwise, look for \
 `signature.refused` in the log. In `Node.stats()`, `keys_bad_signature`, `keys_unsigned`, \
 `keys_untrusted`, `keys_revoked`, `keys_out_of_dates`, `keys_too_old` and `keys_too_new` break it \
 down, and `keys_unknown_key` counts messages that wait for a certificate.
+- A revoked signer's items count in `gate_refused` and are logged, but raise an alarm only if a \
+consumer needs one of their messages.
 - An authentic bundle that is too old counts in `gate_refused` without an alarm or a security \
 event, unless its own publisher pushes it. If the node has missed it, see `bundles_expired`.
 - A message that a peer supplies but `gate_refused` counts is not also counted in `grafts_failed`, \
@@ -132,8 +134,8 @@ unless it is forged.
 - `tree_stale` is rare, because a node remembers the last 8 runs of each origin, or more with a \
 store. `tree_ids_lost` applies only when an origin's stream has more than 1,024 gaps.
 - `tree_ids_missed` typically rises one to three times `message_cache_ttl` after a later message \
-arrives from the same origin. It also counts messages that relays rejected. \
-Messages missed during a restart are counted only with a store.
+arrives from the same origin, or after a peer has announced its last ones. It also counts messages \
+that relays rejected. Messages missed during a restart are counted only with a store.
 - `store_evicted` is not reported as a loss. It counts normal expiry under `storage.retention`, \
 `storage.max_messages` and `storage.max_bytes`."""
 
