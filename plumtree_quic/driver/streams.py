@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import attrs
 
 from plumtree_quic import wire
+from plumtree_quic.driver.awaited_ends import AwaitedEnds
 from plumtree_quic.driver.partial_bundles import BundleKey
 from plumtree_quic.driver.past_epochs import PastEpochs
 from plumtree_quic.driver.reported_gaps import ReportedGaps
@@ -14,7 +15,7 @@ from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.proto.effects import Missed
-from plumtree_quic.store.contract import StoredBundle, StreamKey
+from plumtree_quic.store.contract import MessageStore, StoredBundle, StreamKey
 
 if TYPE_CHECKING:
     from plumtree_quic.driver.driver import Driver
@@ -143,17 +144,16 @@ class Streams:
         """Ignore all further bundles, so that the node's next process fetches them as new."""
         self._driver.core.accepts_bundles = False
 
-    def count_open_gaps(self, now: float, *, has_store: bool) -> None:
+    def count_open_gaps(self, now: float, store: MessageStore | None) -> None:
         """Count the messages that are still missing as lost, because the node is closing.
 
-        A store remembers its gaps, which are filled or counted after the restart. It does not
-        remember what peers have announced, so the ends of streams count if no peer offers them.
+        What a store remembers is filled or counted after the restart instead.
         """
-        core = self._driver.core
-        if not has_store:
-            self._driver.perform(core.broadcasts.count_open_gaps(now), now)
-        elif core.accepts_bundles and core.broadcasts.links.by_peer:
-            self._driver.perform(core.broadcasts.count_open_ends(now), now)
+        broadcasts = self._driver.core.broadcasts
+        if store is None:
+            self._driver.perform(broadcasts.count_open_gaps(now), now)
+        elif not (store.durable and self.awaited_ends.can_save):
+            self._driver.perform(broadcasts.count_open_ends(now), now)
 
     # --- reported gaps ----------------------------------------------------------------------------
 
@@ -162,9 +162,19 @@ class Streams:
         """The record of reported gaps. Restore it before the driver starts."""
         return self._driver.persistence.reported_gaps
 
-    def save_reported_gaps(self) -> None:
-        """See `ReportedGaps.save`."""
-        self.reported_gaps.save(self._driver.core.broadcasts.streams.by_key)
+    @property
+    def awaited_ends(self) -> AwaitedEnds:
+        """The record of missing stream ends. Restore it before `reported_gaps`."""
+        return self._driver.persistence.awaited_ends
+
+    def save_reported_gaps(self, *, is_last: bool) -> None:
+        """See `ReportedGaps.save`. The last call also saves the ends that are still missing."""
+        broadcasts = self._driver.core.broadcasts
+        self.reported_gaps.save(broadcasts.streams.by_key)
+        saved = self.awaited_ends.saved
+        if is_last or saved:
+            ends = broadcasts.lost_ends.awaited().items()
+            self.awaited_ends.save({key: last for key, last in ends if is_last or key in saved})
 
     def is_history(self, bundle: Bundle) -> bool:
         """Whether a bundle and its publisher's process both date from before a new node joined."""
@@ -200,9 +210,9 @@ class Streams:
             return False
         # A node that has restarted is owed the streams that began during its outage.
         has_predecessor = self._driver.core.broadcasts.baseline.has_predecessor
-        is_owed = has_predecessor and not self.had_expired_at_join(stream[1])
+        may_have_missed = has_predecessor and not self.had_expired_at_join(stream[1])
         predates_join = self.past_epochs.predates_join(*stream)
-        return last <= self.expired_through(*stream) or (predates_join and not is_owed)
+        return last <= self.expired_through(*stream) or (predates_join and not may_have_missed)
 
     def had_expired_at_join(self, signed_ms: int) -> bool:
         """Whether a message of this Unix time was too old to accept when this node joined."""

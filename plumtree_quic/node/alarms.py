@@ -16,8 +16,8 @@ from plumtree_quic.store.contract import StreamKey
 # Messages that peers offer although they are too old to deliver. Most were delivered long ago.
 _EXPIRED_REASONS = ("gate_refused", "tree_stale", "tree_forgotten")
 # Limits on the rejected messages that are remembered. The others raise an alarm. Not tuned.
-MAX_JUDGED_STREAMS = 1_024
-MAX_JUDGED_RANGES = 256
+MAX_EXCUSED_STREAMS = 1_024
+MAX_EXCUSED_RANGES = 256
 
 
 @attrs.define(eq=False, repr=False)
@@ -28,8 +28,8 @@ class Alarms:
     consumers: Consumers
     watch: LossWatch = attrs.field(factory=LossWatch)
     _expired_count: int = 0
-    # Rejected messages stay missing. These were judged by their topics, so their gap is no news.
-    _judged: dict[StreamKey, Intervals] = attrs.field(factory=dict)
+    # Rejected messages stay missing. These had their alarm, or need none, so their gap raises none.
+    _excused: dict[StreamKey, Intervals] = attrs.field(factory=dict)
 
     def on_missed(self, missed: Missed) -> None:
         """Judge the increase of a counter, before the next `poll`."""
@@ -38,7 +38,7 @@ class Alarms:
             return
         bundle = missed.bundle if missed.reason == "gate_refused" else None
         if bundle is not None and bundle.first > self._streams.highest_seen(missed.stream):
-            self._mark_judged(bundle)
+            self._excuse_gap(bundle)
         if missed.reason in _EXPIRED_REASONS and self._streams.is_accounted_for(missed):
             self.watch.excuse(missed.reason, missed.count)
         elif missed.reason == "gate_refused":
@@ -58,31 +58,31 @@ class Alarms:
         elif (
             bundle.last <= self._streams.expired_through(bundle.origin, bundle.epoch)
             or self._streams.had_expired_at_join(bundle.signed_at)
-            or not self.consumers.need_revoked(bundle)
+            or not self.consumers.need_revoked_bundle(bundle)
         ):
             self.watch.excuse("gate_refused", 1)
-            self._mark_judged(bundle)
+            self._excuse_gap(bundle)
 
     def _on_gaps(self, missed: Missed) -> None:
         is_forgotten = self._streams.is_forgotten(missed.stream, *missed.gaps[0])
         if is_forgotten or not self.consumers.need(missed):
             self.watch.excuse(missed.reason, missed.count)
-        elif (judged := self._judged.get(missed.stream)) is not None:
-            spans = [span for gap in missed.gaps for span in judged.within(*gap)]
+        elif (excused := self._excused.get(missed.stream)) is not None:
+            spans = [span for gap in missed.gaps for span in excused.within(*gap)]
             self.watch.excuse(missed.reason, Intervals.of(spans).size)
 
-    def _mark_judged(self, bundle: Bundle) -> None:
-        judged = self._judged.setdefault((bundle.origin, bundle.epoch), Intervals())
-        if len(judged) < MAX_JUDGED_RANGES:
-            judged.add(bundle.first, bundle.last)
-        if len(self._judged) > MAX_JUDGED_STREAMS:
-            del self._judged[next(iter(self._judged))]
+    def _excuse_gap(self, bundle: Bundle) -> None:
+        excused = self._excused.setdefault((bundle.origin, bundle.epoch), Intervals())
+        if len(excused) < MAX_EXCUSED_RANGES:
+            excused.add(bundle.first, bundle.last)
+        if len(self._excused) > MAX_EXCUSED_STREAMS:
+            del self._excused[next(iter(self._excused))]
 
     def poll(self, stats: Mapping[str, int], now: float, *, is_last: bool) -> list[Loss]:
         """See `LossWatch.poll`."""
         losses = self.watch.poll(stats, now, is_last=is_last)
         if not any(map(self.watch.unreported, RECURRING_REASONS)):
-            self._streams.save_reported_gaps()
+            self._streams.save_reported_gaps(is_last=is_last)
         return losses
 
     def stats(self) -> dict[str, int]:

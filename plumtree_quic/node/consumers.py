@@ -64,7 +64,7 @@ class Consumers:
             return not any(self._is_declared(each, missed.stream) for each in groups)
         return self._need(missed.stream, missed.topics, missed.bundle)
 
-    def need_revoked(self, bundle: Bundle) -> bool:
+    def need_revoked_bundle(self, bundle: Bundle) -> bool:
         """Like `need`, for a bundle of a revoked signer, which no keeper can make up for."""
         groups = (each for each in self._groups if _wants(each, bundle.topics))
         is_job = any(not _has_finished(group, bundle) for group in groups)

@@ -213,7 +213,7 @@ class NodeStatus:
         now = time.monotonic()
         is_last = self._delivery.is_closed
         if is_last:
-            self._delivery.streams.count_open_gaps(now, has_store=self._store is not None)
+            self._delivery.streams.count_open_gaps(now, self._store)
         losses = self.alarms.poll(self._message_stats(), now, is_last=is_last)
         for loss in losses:
             self._events.emit_loss(loss)

@@ -402,7 +402,7 @@ def _backpressure(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Fi
     if snapshot.slow_member and snapshot.slow_member not in snapshot.lagging:
         yield _degraded(
             f"broadcast() keeps waiting for {snapshot.slow_member}, while the other members keep "
-            "up: give that member more CPU, disk speed or bandwidth, or stop it"
+            "up: check its CPU and disk, and the bandwidth and latency of its network, or stop it"
         )
     if snapshot.lagging:
         yield _degraded(

@@ -69,12 +69,14 @@ class Backpressure:
 
     Attributes:
         is_store_backlogged: whether the store is too far behind, so that no peer gets credit.
+        is_hurried: whether a full link is marked congested at once, even in a burst.
         next_check_at: when to call `advance` next. Infinity while no lane is full or paused.
     """
 
     _endpoint: EndpointProtocol
     _counters: Counters
     is_store_backlogged: bool = False
+    is_hurried: bool = False
     next_check_at: float = inf
     # Ordered by the time of the last check, oldest first.
     _blocked: dict[_PeerLane, _BlockedLane] = attrs.field(factory=dict)
@@ -144,7 +146,8 @@ class Backpressure:
             return True
         if peer_lane not in self._blocked:
             traffic = self._traffic[lane]
-            if traffic.is_steady(now) and not self._is_mostly_congested(lane, link.peer):
+            is_impatient = self.is_hurried or traffic.is_steady(now)
+            if is_impatient and not self._is_mostly_congested(lane, link.peer):
                 self._mark_congested(link.peer, lane, now)
                 return True
             traffic.waited_at = now

@@ -309,14 +309,12 @@ class Broadcaster:
     async def _wait_until_flushed(self, buffer: JoinBuffer, last_seq: int, deadline: float) -> None:
         """Apply backpressure to a buffered call, or its caller could leave with a backlog unsent.
 
-        Unresponsive seeds never make the call time out. Its messages then stay in the buffer.
+        The messages are already accepted, so a timeout only ends the wait.
         """
-        seed_deadline = deadline if deadline == math.inf else min(deadline, buffer.seed_deadline)
+        seed_deadline = min(deadline, buffer.seed_deadline)
         with contextlib.suppress(TimedOut):
             await self._wait_with_deadline(buffer.closed.wait(), seed_deadline, "", "seeds")
-        if buffer.closed.is_set():
-            error_text = f"messages up to {last_seq} are queued, and will still be sent"
-            await self._wait_with_deadline(buffer.done.wait(), deadline, error_text)
+            await self._wait_with_deadline(buffer.done.wait(), deadline, "")
             if buffer.sent_through < last_seq:
                 self._raise_closed("the node was shut down before the broadcast was fully sent")
         self.stall.since = math.inf

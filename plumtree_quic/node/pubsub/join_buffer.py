@@ -14,9 +14,9 @@ from plumtree_quic.node.pubsub.receipt import Receipt, make_receipt, update_epoc
 from plumtree_quic.node.state import NodeState
 from plumtree_quic.proto.flow.window import INITIAL_BYTES
 
-# A call with a timeout waits for a seed only this long after the start. It must return well before
-# the node gives up on its seeds (SEED_TIMEOUT_S in node/join.py), when backpressure can fail it.
-SEED_WAIT_S = 2.0
+# Calls wait for a seed only this long after the start. The node must not have given up on its seeds
+# when they return (SEED_TIMEOUT_S in node/join.py), because the application may start one next.
+SEED_WAIT_S = 1.5
 
 
 @structs.frozen
@@ -39,7 +39,7 @@ class JoinBuffer:
     Attributes:
         closed: set once the buffer accepts no more messages, because it is flushed or abandoned.
         done: set once the buffer has been flushed or abandoned.
-        seed_deadline: the monotonic time until which a call with a timeout waits for a seed.
+        seed_deadline: the monotonic time until which a buffered call waits for a seed.
         sent_through: the sequence number of the last message that has left the buffer.
     """
 
@@ -99,8 +99,16 @@ class JoinBuffer:
 
     def finish(self) -> None:
         """Wake the waiting calls. Any message that has not been flushed is abandoned."""
+        self._publisher.set_hurried(False)
         self.closed.set()
         self.done.set()
+
+    def hurry(self) -> None:
+        """Flush without waiting for slow members, because the node is about to leave.
+
+        They can still fetch the messages from the others, or else they report the loss.
+        """
+        self._publisher.set_hurried(self.exceeds_window)
 
     async def _send(self, entry: _BufferedBroadcast) -> None:
         self._state.driver()  # raises if the node has stopped

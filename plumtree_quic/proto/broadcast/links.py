@@ -34,6 +34,7 @@ class TreeLink:
         pushed_at: when the peer last pushed a new bundle as our parent.
         repair_wait_s: the longest recent wait for one of the peer's repairs.
         busy_at: when the peer last rejected a graft as BUSY.
+        drained_at: when a congested lane last became writable again.
         won_race_at: when the peer last became a parent by offering a faster path.
         avoid_until: until when to ignore such offers, because the peer's pushes were then late.
         repair_cursor: where the last retransmission to the peer ended, as ((origin, epoch), seq).
@@ -58,6 +59,7 @@ class TreeLink:
     pushed_at: float = -inf
     repair_wait_s: float = 0.0
     busy_at: float = -inf
+    drained_at: float = -inf
     won_race_at: float = -inf
     avoid_until: float = -inf
     repair_cursor: tuple[StreamKey, int] | None = None

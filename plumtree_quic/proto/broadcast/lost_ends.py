@@ -7,7 +7,7 @@ cannot hide a real loss. The price is that messages count again if another peer 
 later, or if they turn into a gap.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from math import inf
 
 import attrs
@@ -36,6 +36,7 @@ class _End:
 
     Attributes:
         announced_at: when `last` was raised.
+        held_at: when a peer last said that it holds one of them.
         stalled_at: since when `first` has stayed the same, as far as the scans show.
         claims: the last message according to each source.
     """
@@ -44,6 +45,7 @@ class _End:
     last: int
     announced_at: float
     stalled_at: float
+    held_at: float = -inf
     claims: dict[_Source, int] = attrs.field(factory=dict)
 
 
@@ -75,7 +77,8 @@ class LostEnds:
 
     def on_announced(self, peer: NodeId, key: StreamKey, last: int, now: float) -> None:
         """Record a peer's claim that it holds the message `last` of a stream."""
-        self._add((peer, False), key, last, now)
+        if (end := self._add((peer, False), key, last, now)) is not None:
+            end.held_at = now
 
     def on_queried(self, peer: NodeId, key: StreamKey, last: int, now: float) -> None:
         """Like `on_announced`, for a coverage query, which can name messages of any age."""
@@ -84,11 +87,11 @@ class LostEnds:
         if has_received or key[1] > self._local_key[1]:
             self._add((peer, True), key, last, now)
 
-    def _add(self, source: _Source, key: StreamKey, last: int, now: float) -> None:
+    def _add(self, source: _Source, key: StreamKey, last: int, now: float) -> _End | None:
         first = self._first_unseen(key)
         # A node does not deliver the messages of its own earlier processes.
         if last < first or key[0] == self._local_key[0] or (key, source, last) in self._counted:
-            return
+            return None
         if (end := self._ends.get(key)) is None:
             if len(self._ends) >= MAX_ENDS:
                 self.settle(next(iter(self._ends)))
@@ -98,6 +101,7 @@ class LostEnds:
             end.last = last
             end.announced_at = now
         end.claims[source] = max(last, end.claims.get(source, 0))
+        return end
 
     def check(self, now: float, *, is_uncertain: bool) -> None:
         """Count the ends that are lost. `is_uncertain` means that the offers are not all known."""
@@ -105,7 +109,7 @@ class LostEnds:
             if (first := self._first_unseen(key)) != end.first:
                 end.first = first
                 end.stalled_at = now
-            quiet_s = now - max(end.announced_at, end.stalled_at)
+            quiet_s = now - max(end.announced_at, end.held_at, end.stalled_at)
             is_quiet = quiet_s > QUIET_INTERVALS * self._interval_s
             if (
                 first > end.last
@@ -115,14 +119,18 @@ class LostEnds:
                 self.settle(key)
         self.check_at = now + self._interval_s if self._ends else inf
 
-    def check_before_stop(self, now: float) -> None:
-        """Like `check`, for a node that has no time left to wait."""
+    def check_before_stop(self, peers: Collection[NodeId], now: float) -> None:
+        """Count the ends that a next process could not fetch from these linked peers either."""
         for key, end in list(self._ends.items()):
-            stream = self._streams.get(key)
-            newest = None if stream is None else stream.cached.find(stream.seen.highest)
-            active_at = max(end.announced_at, -inf if newest is None else newest.received_at)
-            if active_at + REORDER_WINDOW_S <= now and not self._is_offered(key):
+            has_holder = any(peer in peers for peer, _ in end.claims)
+            wait_s = self._interval_s if has_holder else REORDER_WINDOW_S
+            if end.announced_at + wait_s <= now and not self._is_offered(key):
                 self.settle(key)
+
+    def awaited(self) -> dict[StreamKey, int]:
+        """Return the last announced message of each stream that still lacks it."""
+        ends = self._ends.items()
+        return {key: end.last for key, end in ends if self._first_unseen(key) <= end.last}
 
     def settle(self, key: StreamKey) -> None:
         """Count whatever is missing of a stream's announced end, and stop tracking it."""

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from plumtree_quic import NodeClosed, PlumtreeConfig, TimedOut
-from plumtree_quic.node.join import SEED_TIMEOUT_S
+from plumtree_quic.node.pubsub.join_buffer import SEED_WAIT_S
 from plumtree_quic.proto.flow.window import INITIAL_BYTES
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
@@ -71,6 +71,25 @@ async def test_short_lived_publisher_waits_for_a_slow_member(tmp_path, caplog, p
     assert logged(caplog, "node.unsent") == []
 
 
+@pytest.mark.parametrize(("member_count", "timeout_s"), [(2, 0), (3, 0), (6, 0), (3, None)])
+@virtual
+async def test_leaving_node_flushes_its_buffer_to_the_members_that_keep_up(
+    caplog, member_count, timeout_s
+):
+    async with cluster(member_count, config=CONFIG) as net:
+        subscription = net[0].subscribe("data", order="fifo")
+        with limit_downlink("b", 100_000):
+            job = net.node("job")
+            net.delay(0.01, "job")
+            if timeout_s is None:  # the seed responds late
+                asyncio.get_running_loop().call_later(2, net.delay(0.6, "job").heal)
+            async with job:
+                await one_by_one(job, "data", timeout=timeout_s)
+                await job.ready()
+            assert payloads(await take_all(subscription, 5)) == PAYLOADS
+    assert "reached no other member" not in caplog.text
+
+
 @virtual
 async def test_flow_control_covers_the_members_that_a_node_discovers_as_it_joins():
     async with cluster(2, config=CONFIG) as net, net.node("job") as job:
@@ -85,9 +104,9 @@ async def test_flow_control_covers_the_members_that_a_node_discovers_as_it_joins
 
 
 @pytest.mark.parametrize("publish", [one_by_one, in_one_call, concurrently])
-@pytest.mark.parametrize("timeout_s", [0.001, 0.1, 3.5, 30])
+@pytest.mark.parametrize("timeout_s", [0, 0.1, 30, None])
 @virtual
-async def test_call_with_a_timeout_succeeds_until_a_seed_answers(publish, timeout_s):
+async def test_calls_are_buffered_until_a_seed_answers(publish, timeout_s):
     async with cluster(1, config=CONFIG) as net:
         subscription = net[0].subscribe("data", order="fifo")
         job = net.node("job")
@@ -100,7 +119,7 @@ async def test_call_with_a_timeout_succeeds_until_a_seed_answers(publish, timeou
 
 
 @virtual
-async def test_only_a_call_beyond_the_first_window_waits_for_silent_seeds():
+async def test_only_a_call_beyond_the_first_window_waits_for_unresponsive_seeds():
     async with cluster(1, config=CONFIG) as net:
         job = net.node("job")
         net.partition("job")
@@ -110,7 +129,7 @@ async def test_only_a_call_beyond_the_first_window_waits_for_silent_seeds():
             assert time.monotonic() - started_at < 0.01
             await one_by_one(job, "data")
             waited_s = job.stats()["broadcast_wait_seeds_ms"] / 1000
-            assert waited_s == pytest.approx(SEED_TIMEOUT_S, abs=0.1)
+            assert waited_s == pytest.approx(SEED_WAIT_S, abs=0.1)
 
 
 @virtual
@@ -121,15 +140,14 @@ async def test_node_without_seeds_does_not_wait_for_a_join():
 
 
 @virtual
-async def test_timeout_after_the_join_says_that_the_messages_will_be_sent():
+async def test_timeout_fails_only_a_call_that_was_not_buffered():
     async with cluster(2, config=CONFIG) as net:
         subscription = net[0].subscribe("data", order="fifo")
         with limit_downlink("b", 200_000):
             job = net.node("job")
             net.delay(0.01, "job")
             async with job:
-                with pytest.raises(TimedOut, match="will still be sent"):
-                    await in_one_call(job, "data", timeout=1)
+                await in_one_call(job, "data", timeout=1)
                 with pytest.raises(TimedOut, match="buffer stayed full; nothing was sent"):
                     await job.broadcast(b"rejected", "data", timeout=0.1)
                 assert payloads(await take_all(subscription, 60)) == PAYLOADS

@@ -13,6 +13,7 @@ from plumtree_quic.proto.broadcast.expiry import CLOCK_SKEW_S
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.downlink import limit_downlink
+from tests.rigs.instances import Disk
 from tests.rigs.private import filter_frames, payloads, quiet_config, take_all, virtual
 from tests.rigs.workers import Losses
 
@@ -129,20 +130,40 @@ async def test_reports_stop_although_an_idle_publisher_keeps_probing_the_member_
 
 
 @pytest.mark.parametrize("has_store", [False, True])
-@pytest.mark.parametrize("is_offered", [False, True])
+@pytest.mark.parametrize(("wait_s", "is_lost"), [(2.5, False), (TTL_S + 0.5, True)])
 @virtual
-async def test_stopping_node_reports_an_end_that_no_peer_offers(has_store, is_offered):
-    config = quiet_config(message_cache_ttl=60)
+async def test_stopping_node_reports_an_end_that_has_expired(has_store, wait_s, is_lost):
     store = MemoryStore() if has_store else None
-    async with cluster(1, config=config) as net, reading(net, store=store) as reader:
-        async with net.node("job") as job:
+    async with cluster(1, config=CONFIG) as net, reading(net, store=store) as reader:
+        await publish(net[0], 1)
+        announce(net[0], reader.node, stream_of(net[0]), 2, 4)
+        await asyncio.sleep(wait_s)
+        assert reader.counts == {}
+    assert reader.counts == ({"tree_ids_missed": 3} if is_lost else {})
+
+
+@pytest.mark.parametrize("downtime_s", [0, 2 * TTL_S])
+@virtual
+async def test_store_remembers_a_missing_end_until_it_arrives_or_is_reported(downtime_s):
+    store = Disk()
+    async with cluster(1, config=CONFIG) as net:
+        async with reading(net, store=store) as reader, net.node("job") as job:
             await publish(job, 1)
-        if is_offered:
-            filter_frames(net[0], lambda _, frame: type(frame) is not Graft)  # no repairs
-        announce(net[0], reader.node, stream_of(job), 2, 4)
-        await asyncio.sleep(3)
-        announce(net[0], reader.node, stream_of(job), 2, 4)
-    assert reader.counts == ({} if is_offered else {"tree_ids_missed": 3})
+            filter_frames(reader.node, lambda _, frame: not hasattr(frame, "bundle"))
+            await publish(job, 3, 0.1)
+            announce(net[0], reader.node, stream_of(job), 2, 4)
+            await asyncio.sleep(0.1)
+            net.crash(job)
+            await reader.node.shutdown()
+        assert reader.counts == {}
+        await asyncio.sleep(downtime_s)
+        results = []
+        for _ in range(2):
+            async with reading(net, store=store) as reader:
+                await asyncio.sleep(SETTLED_S)
+            results.append((len(reader.received), reader.counts["tree_ids_missed"]))
+        assert results == [(0, 3) if downtime_s else (3, 0), (0, 0)]
+        assert not any(name.startswith("gap end") for name in store.recover_outbox()[1])
 
 
 @pytest.mark.parametrize("is_end", [False, True])

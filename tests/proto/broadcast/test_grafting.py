@@ -215,7 +215,9 @@ def test_peer_that_replied_gone_is_not_grafted_again():
     me.receive(P[1], ihave(1), 0.0)
     effects = me.receive(P[1], GraftRefused(ORIGIN, 1, ((1, 1),), GraftRefusedReason.GONE), 0.01)
     assert GraftFailed(ORIGIN, 1, (1, 1)) in effects
-    assert me.next_deadline() == inf
+    while me.next_deadline() < inf:  # until the message is counted as lost
+        assert grafts(me.advance(me.next_deadline())) == []
+    assert me.counters.tree_ids_missed == 1
 
 
 def test_full_peer_still_repairs_but_is_not_promoted():

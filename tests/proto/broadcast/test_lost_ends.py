@@ -65,6 +65,21 @@ def test_end_is_not_counted_while_its_messages_keep_arriving():
     assert ends.check_at == inf
 
 
+def test_end_is_not_counted_while_a_peer_keeps_listing_it():
+    ends, _ = counter((1, 10))
+    for index in range(4):
+        ends.on_announced(PEER, KEY, 15, index * INTERVAL_S)
+        assert scan(ends) == []
+
+
+@pytest.mark.parametrize(("peers", "expected"), [([PEER], {KEY: 15}), ([node("q")], {})])
+def test_stopping_node_counts_an_end_whose_announcers_are_gone(peers, expected):
+    ends, _ = counter((1, 10))
+    ends.on_announced(PEER, KEY, 15, 0.0)
+    ends.check_before_stop(peers, 5.0)
+    assert (ends.awaited(), bool(ends.pop_missed())) == (expected, not expected)
+
+
 @pytest.mark.parametrize(("offered", "is_uncertain"), [(15, False), (inf, True)])
 def test_offer_delays_the_report_only_until_the_messages_are_too_old(offered, is_uncertain):
     ends, _ = counter((1, 10), offered=offered)

@@ -172,6 +172,15 @@ def test_congested_link_gets_ihaves_until_it_drains():
     assert pushed_to(me.receive(P[0], gossip(3), 2.0)) == [P[1], P[2], P[3]]
 
 
+def test_drained_link_gets_its_ihaves_at_once_unless_it_keeps_filling_up():
+    me = up()
+    grow(me)
+    for seq, now, expected in [(2, 5.0, {P[1]: [(2, 2, 1)]}), (3, 5.5, {})]:
+        me.links.mark_congested(P[1])
+        me.receive(P[0], gossip(seq), now)
+        assert announced(me.on_drained(P[1], Lane.GOSSIP, now)) == expected
+
+
 def test_chunks_are_pushed_as_chunk_frames_and_others_as_gossip():
     me = up()
     grow(me)
