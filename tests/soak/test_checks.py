@@ -6,6 +6,7 @@ import attrs
 import pytest
 
 from plumtree_quic import Gap, MessageId, NodeId
+from plumtree_quic.ids import member_key
 from tests.soak.system import checks
 from tests.soak.system.history import (
     ALWAYS,
@@ -54,6 +55,9 @@ class Story:
 
     def partition(self, name, began_at, healed_at):
         self.history.partitions.append(Partition(frozenset([name]), began_at, healed_at))
+
+    def slow_down(self, name, began_at, ended_at):
+        self.history.slowdowns.append(Event("slowdown", [name], began_at, ended_at))
 
     def black_out(self, began_at, ended_at, *, is_graceful=True):
         """Replace worker#1 with worker#2."""
@@ -183,6 +187,59 @@ def test_only_a_long_outage_loses_messages_and_its_own_node_must_report_it():
     story["api-2"].losses.clear()
     story["reader-1"].gaps = [Gap(sent.id.origin, 1, 1, 1)]
     assert story.violated == []
+
+
+@pytest.mark.parametrize(
+    ("epoch", "announced", "violated"),
+    [(1, [], []), (1, [(1, 1)], []), (2, [(1, 2)], []), (1, [(1, 2)], ["losses are reported"])],
+)
+def test_lost_end_of_a_stream_must_be_reported_if_it_was_announced(epoch, announced, violated):
+    story = Story("", "reader-1")
+    story.call("reader-1", story.publish(1.0), 1.0)
+    last = story.publish(11.0)
+    story.end("api-1", 12.0, is_graceful=True)
+    story.partition("reader-1", 10.0, 200.0)
+    story["reader-1"].announced[member_key(last.id.origin), epoch].update(announced)
+    assert story.violated == violated
+    story["reader-1"].losses.append((210.0, "tree_ids_missed", 1))
+    assert story.violated == []
+
+
+@pytest.mark.parametrize(
+    ("slow", "ended_at", "is_reported", "violated"),
+    [
+        ("reader-1", 200.0, True, []),
+        ("reader-1", 200.0, False, ["losses are reported"]),
+        ("reader-1", 60.0, True, ["no loss", "reports are true"]),
+        ("api-2", 200.0, True, ["no loss", "reports are true"]),
+    ],
+)
+def test_only_a_slow_member_loses_messages_and_never_silently(
+    slow, ended_at, is_reported, violated
+):
+    story = Story("", "reader-1")
+    story.publish(11.0)
+    story.end("api-1", 12.0, is_graceful=True)
+    story.slow_down(slow, 10.0, ended_at)
+    if is_reported:
+        story["reader-1"].losses.append((210.0, "tree_ids_missed", 1))
+    assert story.violated == violated
+
+
+@pytest.mark.parametrize(("slow", "violated"), [("reader-1", []), ("api-2", ["waits are bounded"])])
+def test_slow_member_delays_only_its_own_messages(slow, violated):
+    story = Story("", "reader-1")
+    story.call("reader-1", story.publish(11.0), 50.0)
+    story.slow_down(slow, 10.0, 60.0)
+    assert story.violated == violated
+
+
+@pytest.mark.parametrize(("blocked_s", "violated"), [(70.0, []), (80.0, ["waits are bounded"])])
+def test_slow_member_blocks_a_broadcast_for_about_half_of_the_cache_ttl(blocked_s, violated):
+    story = Story("")
+    story.publish(11.0).accepted_at += blocked_s
+    story.slow_down("api-2", 10.0, 200.0)
+    assert story.violated == violated
 
 
 def test_crashed_publisher_loses_only_what_has_not_spread():

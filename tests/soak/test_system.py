@@ -33,7 +33,14 @@ from tests.soak.system import run as run_module
 from tests.soak.system.__main__ import DEFAULT_SEEDS, describe, main
 from tests.soak.system.disk import Disk
 from tests.soak.system.history import History
-from tests.soak.system.plan import DURABLE_FEATURES, FAULTS, FEATURES, Plan, make_plan
+from tests.soak.system.plan import (
+    DURABLE_FEATURES,
+    FAULTS,
+    FEATURES,
+    SLOW_BYSTANDER,
+    Plan,
+    make_plan,
+)
 from tests.soak.system.policies import Policies
 from tests.soak.system.run import run
 from tests.soak.system.scenarios import SCENARIOS
@@ -41,6 +48,8 @@ from tests.soak.system.scenarios import SCENARIOS
 pytestmark = pytest.mark.slow
 
 MAX_EXAMPLES = 3
+# These have tests of their own, and would make the other seeds slower.
+OVERLOAD = ("slow_member", "bursts")
 
 
 def run_scenario(name, seed=0):
@@ -82,12 +91,12 @@ def test_cluster_restart_repeats_no_finished_job_and_reports_nothing(seed):
 # CI's other tests in this file cover every feature of the omitted seeds.
 @pytest.mark.parametrize("seed", sweep([8, 39, 3, 6, 7, 11, 13, 15, 19, 29, 40, 134], ci=[19, 40]))
 def test_seed_keeps_every_invariant(seed):
-    assert_passed(run(make_plan(seed, without=["durable", "threads", "names"])))
+    assert_passed(run(make_plan(seed, without=["durable", "threads", "names", *OVERLOAD])))
 
 
 @pytest.mark.parametrize("seed", sweep([5, 4, 9], ci=[5]))
 def test_graceful_seed_reports_no_loss(seed):
-    outcome = run(make_plan(seed, without=["threads"], is_graceful=True))
+    outcome = run(make_plan(seed, without=["threads", *OVERLOAD], is_graceful=True))
     assert_passed(outcome)
     assert not outcome.counts["loss reports"]
 
@@ -118,15 +127,15 @@ def test_graceful_cannot_be_combined_with_faults(arguments, capsys):
 
 @pytest.mark.parametrize("fault", ["restarts", "crashes"])
 def test_seeds_that_are_given_by_name_keep_every_invariant(fault):
-    assert_passed(run(make_plan(8, ["names", fault], without=["durable", "threads"])))
+    assert_passed(run(make_plan(8, ["names", fault], without=["durable", "threads", *OVERLOAD])))
 
 
 def test_synchronous_callbacks_keep_every_invariant():
-    assert_passed(run(make_plan(8, ["threads"], without=["durable"])))
+    assert_passed(run(make_plan(8, ["threads"], without=["durable", *OVERLOAD])))
 
 
 def test_saturated_links_keep_every_invariant_among_many_features():
-    plan = make_plan(57, without=["durable", "threads", "names"])
+    plan = make_plan(57, without=["durable", "threads", "names", *OVERLOAD])
     outcome = run(attrs.evolve(plan, rate=2.0))  # the full rate takes three times as long
     assert_passed(outcome)
     assert outcome.counts["saturations"]
@@ -134,7 +143,8 @@ def test_saturated_links_keep_every_invariant_among_many_features():
 
 @pytest.mark.parametrize("seed", sweep([2, 39, 12, 40, 74], ci=[39, 12, 40]))
 def test_durable_seed_keeps_every_invariant(seed):
-    outcome = run(make_plan(seed, ["durable"], without=["threads", "names", "full_restart"]))
+    without = ["threads", "names", "full_restart", *OVERLOAD]
+    outcome = run(make_plan(seed, ["durable"], without))
     assert_passed(outcome)
     assert outcome.counts["blackouts"]
 
@@ -152,6 +162,23 @@ def test_core_fault_keeps_every_invariant(feature, event):
     outcome = run(Plan(1, {feature, "fifo", "keys", "rpc"}, replicas=0, steps=2))
     assert_passed(outcome)
     assert outcome.counts[event]
+
+
+def test_slow_reader_reports_the_lost_end_of_a_burst():
+    plan = Plan(11, OVERLOAD, replicas=0)
+    assert plan.slow_member == "reader-1"
+    outcome = run(plan)
+    assert_passed(outcome)
+    assert outcome.counts["lost"]
+
+
+def test_slow_bystander_costs_the_readers_nothing_of_a_burst():
+    plan = Plan(34, OVERLOAD, replicas=0)
+    assert plan.slow_member == SLOW_BYSTANDER
+    outcome = run(plan)
+    assert_passed(outcome)
+    assert outcome.counts["bursts while joining"]
+    assert not outcome.counts["lost"]
 
 
 def test_paused_process_runs_no_code():
@@ -179,6 +206,13 @@ def test_default_seeds_select_every_feature_several_times():
 def test_features_can_be_forced_and_left_out():
     plans = [make_plan(seed, ["acks"], ["groups"]) for seed in range(20)]
     assert all("acks" in plan and "stores" in plan and "groups" not in plan for plan in plans)
+
+
+def test_overload_leaves_the_rest_of_a_plan_as_it_is():
+    for seed in range(DEFAULT_SEEDS):
+        plan = make_plan(seed)
+        rest = attrs.evolve(plan, features=plan.features.difference(OVERLOAD))
+        assert rest == make_plan(seed, without=OVERLOAD)
 
 
 def test_durability_leaves_the_rest_of_a_plan_as_it_is():

@@ -9,12 +9,13 @@
 4. Once its consumer has a free slot and its key is free, a message starts within 15 s, or 45 s
    after a crash or a healed partition. The same goes for readiness. A FIFO gap or a missing key
    delays only its own publisher's messages, and suspected poison messages delay a job by two
-   minutes at most (waits.py).
+   minutes at most. Backpressure blocks a `broadcast` for at most 15 s more than half of the cache
+   TTL (waits.py).
 5. Every node is healthy 90 s after the last fault, unless the plan leaves a cause in place. A
    keeper whose jobs have no replica is degraded.
 6. A handler runs at most once, and never if the caller got `LinkError`. A call succeeds if a server
-   is ready and reachable, unless the caller stops first, or the caller or its chosen server crashes
-   or is cut off.
+   is ready and reachable, unless the caller stops first, or the caller or its chosen server
+   crashes, is cut off or is slow.
 7. An exemption names an event, the nodes that it touched and a period (exemptions.py). Its uses
    are counted. `--graceful` selects the plans that meet the assumptions of rule 1, which may use
    none for a fault.
@@ -192,6 +193,7 @@ CHECKS = (
     order.check_key_order,
     waits.check_waits,
     waits.check_readiness,
+    waits.check_broadcasts,
     check_health,
     check_requests,
     check_confirmations,

@@ -9,11 +9,13 @@ from pathlib import Path
 import attrs
 
 from plumtree_quic import Delegate, MemberState, MemoryStore, Node, Policy, QuicConfig
+from plumtree_quic.messages.broadcast import Digest, IHave
 from plumtree_quic.security.audit import OPERATOR_EVENTS
 from tests.rigs import inside
+from tests.rigs.downlink import limit_downlink
 from tests.rigs.topology import allow_if
 from tests.soak.system.disk import Disk
-from tests.soak.system.history import REJOIN_S, WITNESS, HealthSample, Partition, Process
+from tests.soak.system.history import REJOIN_S, WITNESS, Event, HealthSample, Partition, Process
 from tests.soak.system.instances import Instances
 from tests.soak.system.pauses import Pauses, owned_by
 from tests.soak.system.plan import INSTANCES, SMALL_OUTBOX
@@ -88,7 +90,7 @@ class Deployment:
         self.nodes = {}
         self.stores = {}
         self.before_start = []
-        self.after_start = []
+        self.after_start = [_record_announcements]
         self.before_stop = []
         self.before_crash = []
         self.before_end = []
@@ -335,6 +337,16 @@ class Deployment:
         self._heal(partition)
         self.log(f"{process.name} resumes")
 
+    async def slow_down(self, name, bytes_per_s, duration_s):
+        """Limit a node's downlink, also across its restarts."""
+        now = self.now()
+        self.history.slowdowns.append(Event("slowdown", [name], now, now + duration_s))
+        self.history.counts["slowdowns"] += 1
+        self.log(f"{name} slows down to {bytes_per_s / 1000:.0f} kB/s")
+        with limit_downlink(name, bytes_per_s):
+            await asyncio.sleep(duration_s)
+        self.log(f"{name} is fast again")
+
     def _heal(self, partition):
         partition.healed_at = self.now()
         self.spawn(self._measure_rejoin(partition))
@@ -374,6 +386,23 @@ class Deployment:
         for result in await asyncio.gather(*self._tasks, return_exceptions=True):
             if isinstance(result, Exception):
                 raise result
+
+
+def _record_announcements(process, node):
+    """Record what the frames that reach a process announce, whatever the node makes of them."""
+    admission = inside.driver(node).admission
+    admit = admission.admit_frame
+
+    def admit_frame(link, peer, frame, now):
+        if type(frame) is IHave:
+            for each in frame.announcements:
+                process.announced[each.origin, each.epoch].add((each.first, each.last))
+        elif type(frame) is Digest:
+            for each in frame.entries:
+                process.announced[each.origin, each.epoch].update(each.held)
+        return admit(link, peer, frame, now)
+
+    admission.admit_frame = admit_frame
 
 
 def _alive(node):

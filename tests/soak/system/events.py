@@ -34,6 +34,11 @@ def partitions_of(history, processes):
     ]
 
 
+def slowdowns_of(history, processes):
+    names = {process.name for process in processes}
+    return [each for each in history.slowdowns if each.names & names]
+
+
 def is_separated(history, one, other, at):
     """Whether a partition or a pause was between two nodes at this time."""
     return any(
@@ -49,19 +54,21 @@ def downtimes_of(history, processes):
         yield Event(end_of(old).kind, [old.name], old.served_until, ready_at)
 
 
-def outages_of(history, publisher, receivers):
+def outages_of(history, publisher, receivers, *, with_slowdowns):
     """Return the periods in which a publisher's messages could not reach a node or the group."""
     outages = partitions_of(history, [publisher, *receivers])
     if len({each.name for each in receivers}) == 1:
         outages += downtimes_of(history, receivers)
+    if with_slowdowns:
+        outages += slowdowns_of(history, receivers)
     return sorted(outages, key=lambda outage: outage.began_at)
 
 
-def due_at(history, sent, receivers):
+def due_at(history, sent, receivers, *, with_slowdowns=True):
     """Return when a message must have arrived, and the outages that held it up until then."""
     reachable_at = min(sent.accepted_at, sent.publisher.ended_at)
     delays = []
-    for outage in outages_of(history, sent.publisher, receivers):
+    for outage in outages_of(history, sent.publisher, receivers, with_slowdowns=with_slowdowns):
         if outage.overlaps(sent.began_at, reachable_at + SPREAD_S):
             reachable_at = max(reachable_at, outage.ended_at)
             delays.append(outage)

@@ -130,21 +130,34 @@ def publisher_ended_with_it(history, receivers, sent):
         yield from ((fault, UNNOTICED) for fault in _faults_at_end(history, sent.publisher))
 
 
-@excuses("not received")
-def expired_before_reconnection(history, receivers, sent):
-    """Its holders evicted it, or the receiver stopped waiting for its key, during an outage."""
+def _outages_until_expiry(history, receivers, sent, *, with_slowdowns):
+    """Return the outages that held up a message, if it had expired by their end."""
     plan = history.plan
-    due_at, outages = events.due_at(history, sent, receivers)
+    due_at, outages = events.due_at(history, sent, receivers, with_slowdowns=with_slowdowns)
     # A node that has part of a message waits message_cache_ttl for its key or its other chunks,
     # however long peers retain them.
     has_parts = sent.id in history.audiences or sent.size >= LARGE_BYTES[0]
     is_awaited = has_parts and any(sent.began_at <= each.began_at for each in outages)
     retention_s = plan.cache_ttl_s if is_awaited else plan.retention_s(sent.publisher.name)
-    if outages and due_at > sent.began_at + retention_s:
+    return outages if due_at > sent.began_at + retention_s else []
+
+
+@excuses("not received")
+def expired_before_reconnection(history, receivers, sent):
+    """Its holders evicted it, or the receiver stopped waiting for its key, during an outage."""
+    if outages := _outages_until_expiry(history, receivers, sent, with_slowdowns=False):
         outage = max(outages, key=lambda each: each.is_fault)
         if not outage.is_fault:
             outage = attrs.evolve(outage, kind="long downtime")
         yield outage, EXPIRED if _is_revealed(history, receivers, sent) else UNNOTICED
+
+
+@excuses("not received")
+def expired_during_slowdown(history, receivers, sent):
+    """The receiver was too slow to fetch it in time. It was connected, so it must report that."""
+    for outage in _outages_until_expiry(history, receivers, sent, with_slowdowns=True):
+        if outage.kind == "slowdown":
+            yield outage, EXPIRED
 
 
 @excuses("not received")
@@ -168,11 +181,13 @@ def rejoined_as_new_node(history, receivers, sent):
 
 
 def _is_revealed(history, receivers, sent):
-    """Whether the gap must show: the publisher still runs, or a later message of it arrived."""
+    """Whether a loss must show: its publisher runs, it was announced, or a later one arrived."""
     if sent.publisher.ended_at == inf:
         return True
     if sent.id is None:  # its publisher stopped in the middle of it
         return False
+    if any(each.has_heard_of(sent.id) for each in receivers):
+        return True
     arrived = {number for each in receivers for number in each.arrivals}
     return any(
         later.publisher is sent.publisher and later.id and later.position > sent.position
@@ -773,6 +788,13 @@ def arrived_after_its_gap(history, done, overtaker):
 
 
 @excuses("wait", "not ready")
+def downlink_was_slow(history, processes, sent=None):
+    """The consumer itself was slow. A slow member does not excuse the wait of another."""
+    for slowdown in events.slowdowns_of(history, processes):
+        yield attrs.evolve(slowdown, ended_at=slowdown.ended_at + RECOVERY_S)
+
+
+@excuses("wait", "not ready", "blocked")
 def recovering_from_fault(history, processes, sent=None):
     """The consumer, or the publisher, crashed or was cut off."""
     touched = [*processes, *([sent.publisher] if sent else [])]
@@ -985,12 +1007,12 @@ def nobody_remembers_the_group(history, sample, sent):
 
 @excuses("request")
 def caller_or_server_failed(history, request):
-    """The caller, or a server that it chose, crashed or was cut off."""
+    """The caller, or a server that it chose, crashed, was cut off or was slow."""
     touched = [each for each in history.processes if each.name in request.servers]
     touched.append(request.caller)
-    for partition in events.partitions_of(history, touched):
-        if partition.overlaps(request.began_at - SPREAD_S, request.ended_at):
-            yield partition
+    for fault in events.partitions_of(history, touched) + events.slowdowns_of(history, touched):
+        if fault.overlaps(request.began_at - SPREAD_S, request.ended_at):
+            yield fault
     for crash in events.crashes_of(touched):
         if crash.overlaps(request.began_at - RECOVERY_S, request.ended_at):
             yield crash

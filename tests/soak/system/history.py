@@ -7,6 +7,7 @@ from math import inf
 import attrs
 
 from plumtree_quic import MessageId
+from plumtree_quic.ids import member_key
 from plumtree_quic.messages.keys import KeyRef
 from tests.soak.system.plan import Plan
 
@@ -55,6 +56,8 @@ class Process:
     crashed_at: float = inf
     closed_at: float = inf
     arrivals: dict[int, float] = attrs.field(factory=dict)  # by message number
+    # The ranges in the IHAVEs and digests that it has received, by (origin's key, epoch).
+    announced: dict[tuple, set[tuple[int, int]]] = attrs.field(factory=lambda: defaultdict(set))
     held: set[MessageId] = attrs.field(factory=set)  # what has been in a replica's backlog
     backlog: set[MessageId] = attrs.field(factory=set)  # a replica's, when it began to stop
     keyless: set[int] = attrs.field(factory=set)  # the messages that lacked a key when it ended
@@ -90,6 +93,10 @@ class Process:
     @property
     def is_serving(self):
         return self.ready_at < inf and self.stopping_at == self.ended_at == inf
+
+    def has_heard_of(self, message_id):
+        ranges = self.announced.get((member_key(message_id.origin), message_id.epoch), ())
+        return any(first <= message_id.seq <= last for first, last in ranges)
 
 
 @attrs.define(eq=False)
@@ -292,6 +299,7 @@ class History:
             to maps, and the chunks of a large message. Loss reports count those too.
         calls: by consumer and message number, in the order in which they started.
         dead_letters: the error in each dead letter, by consumer and message number.
+        slowdowns: when a member's downlink was below the traffic.
         other_group: the messages for which the witness's own group has called its function.
         adoptions: when an instance opened the store of its sibling, which the event names.
         audiences: the identities that may read each private message, by its ID.
@@ -317,6 +325,7 @@ class History:
     )
     dead_letters: dict[tuple[str, int], str] = attrs.field(factory=dict)
     partitions: list[Partition] = attrs.field(factory=list)
+    slowdowns: list[Event] = attrs.field(factory=list)
     blackouts: list[Blackout] = attrs.field(factory=list)
     cluster_restarts: list[ClusterRestart] = attrs.field(factory=list)
     listings: list[Listing] = attrs.field(factory=list)

@@ -1,5 +1,6 @@
 """The features that a seed selects, and the settings that follow from them."""
 
+from functools import cached_property
 from math import inf
 from random import Random
 
@@ -13,9 +14,14 @@ WORK_RETENTION_S = 86_400.0  # the default, unless the store's retention is lowe
 SMALL_OUTBOX = 50  # messages
 LARGE_BYTES = (200_000, 1 << 20, 3 << 20)
 BANDWIDTH = 2e6  # bytes per second
+SLOW_TRAFFIC = 128_000  # bytes per second, while a member is slow
+# Publishers leave a member behind if it receives less than 16 kB/s.
+SLOW_DOWNLINKS = (SLOW_TRAFFIC // 2, SLOW_TRAFFIC // 6, SLOW_TRAFFIC // 16)
 RETRIES = 2
 READER_CONCURRENCY = 10
 ARCHIVE = "archive"  # the named keeper
+BATCH = "batch"  # the role of the publishers that send one burst
+SLOW_BYSTANDER = "bystander-slow"
 INSTANCES = ("api-web#1", "api-web#2")  # publishers that share a state directory
 
 
@@ -39,6 +45,8 @@ FEATURES = {
         "a subscriber and handlers that run in threads",
         excludes=("pauses", "relapses"),  # a pause cannot freeze a thread
     ),
+    "slow_member": Feature(0.15, "a reader or a bystander whose downlink is below the traffic"),
+    "bursts": Feature(0.15, "publishers that start, send a burst and leave"),
     "groups": Feature(0.75, "a queue group"),
     "keys": Feature(0.6, "ordering keys that several publishers share"),
     "fifo": Feature(0.5, "FIFO order", needs=("keys",)),
@@ -166,9 +174,9 @@ FAULTS = (
     *DISRUPTIONS,
     *("dead_letters", "scale_to_zero", "all_crash", "keeper_faults", "expiry"),
     *("long_outage", "failed_jobs", "adoption", "full_restart"),
-    *("policies", "own_policies", "new_readers", "sites", "star"),
+    *("policies", "own_policies", "new_readers", "sites", "star", "slow_member"),
 )
-KEEPER_RESTARTS = ("restarts", "drain")
+KEEPER_RESTARTS = ("restarts", "drain", "bursts")
 
 
 @attrs.frozen
@@ -214,8 +222,29 @@ class Plan:
         return RETRIES if "retries" in self else 0
 
     @property
+    def slow_member(self):
+        """The name of the member that "slow_member" slows down."""
+        readers = [f"reader-{number + 1}" for number in range(self.readers)]
+        return self.rng("slow member").choice([SLOW_BYSTANDER, *readers])
+
+    @cached_property
+    def slow_downlink(self):
+        """Its downlink, in bytes per second."""
+        return self.rng("slow downlink").choice(SLOW_DOWNLINKS)
+
+    @property
+    def leaves_member_behind(self):
+        """Whether a member stays slow until the messages that it lacks have left the caches."""
+        return "slow_member" in self and self.slow_downlink < SLOW_DOWNLINKS[0]
+
+    @property
     def cache_ttl_s(self):
-        return 10.0 if "outages" in self else 20.0 if "expiry" in self else 120.0
+        if "outages" in self:
+            return 10.0
+        if "expiry" in self:
+            return 20.0
+        # A shorter slowdown saves CPU time, but "old_backlog" syncs only once a minute.
+        return 30.0 if self.leaves_member_behind and "old_backlog" not in self else 120.0
 
     @property
     def store_retention_s(self):
@@ -231,8 +260,8 @@ class Plan:
         return "declared" in self and name.startswith("api")
 
     def has_store(self, name):
-        """Whether a node has a store. The replicas of a durable group never have one."""
-        if "durable" in self and name.startswith("worker"):
+        """Whether a node has a store. Burst publishers and a durable group's replicas have none."""
+        if name.startswith(BATCH) or ("durable" in self and name.startswith("worker")):
             return False
         return "stores" in self or name == ARCHIVE or self.declares(name)
 
@@ -245,8 +274,9 @@ class Plan:
         return self.has_store(name) and not self.has_small_store(name)
 
     def retention_s(self, name):
-        """How long a node retains a message for its peers."""
-        return self.store_retention_s if self.stores_for_peers(name) else self.cache_ttl_s
+        """How long a node's messages are retained for its peers."""
+        is_stored = "stores" in self if name.startswith(BATCH) else self.stores_for_peers(name)
+        return self.store_retention_s if is_stored else self.cache_ttl_s
 
     def work_retention_s(self, name):
         """How long a keeper retains a job."""

@@ -4,7 +4,7 @@ import json
 
 import attrs
 
-from tests.soak.system.plan import ARCHIVE
+from tests.soak.system.plan import ARCHIVE, BATCH
 from tests.soak.system.sites import HUB
 
 PUBLIC_TOPIC = "orders.test"
@@ -85,13 +85,14 @@ class Policies:
         """Drop some readers from a version, and add some that no publisher of orders names."""
         rng = self._plan.rng(f"policy {name}")
         added = {f"auditor-{name.replace('#', '-')}"}  # never runs, but makes the rules unique
-        if not name.startswith("api"):
+        publishes_orders = name.startswith(("api", BATCH))
+        if not publishes_orders:
             added.update(each for each in ("spy", HUB) if rng.random() < 0.5)
         eu, us = (
             added | version.readers[topic] - {r for r in CHANGING_READERS if rng.random() < 0.25}
             for topic in PRIVATE_TOPICS
         )
-        if "dead_letters" in self._plan and not name.startswith("api"):
+        if "dead_letters" in self._plan and not publishes_orders:
             us = eu  # their topic needs the same readers as both sources
         return make_version(eu, us, version.revoked)
 

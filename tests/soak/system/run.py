@@ -18,7 +18,8 @@ from tests.soak.system.failed_jobs import Operator
 from tests.soak.system.faults import Faults
 from tests.soak.system.history import GROUP, REJOIN_S, WITNESS, History
 from tests.soak.system.maps import maps_of
-from tests.soak.system.plan import ARCHIVE, Plan
+from tests.soak.system.overload import Overload
+from tests.soak.system.plan import ARCHIVE, SLOW_BYSTANDER, Plan
 from tests.soak.system.secrecy import Secrecy
 from tests.soak.system.sites import HUB
 from tests.soak.system.trace import Trace
@@ -64,6 +65,7 @@ class System:
         self.maps = maps_of(self.deployment)
         self.faults = Faults(self.deployment, self.workload, self.secrecy)
         self.blackouts = Blackouts(self.deployment, self.workload)
+        self.overload = Overload(self.deployment, self.workload)
         self.operator = Operator(self.deployment)
         self._renewing = None
 
@@ -77,6 +79,8 @@ class System:
         names = plan.publisher_names
         names += [f"reader-{number + 1}" for number in range(plan.readers)]
         names += [f"bystander-{number + 1}" for number in range(plan.bystanders)]
+        if "slow_member" in plan and plan.slow_member == SLOW_BYSTANDER:
+            names.append(SLOW_BYSTANDER)
         if plan.has_spy:
             names.append("spy")
         if "keeper" in plan:
@@ -161,6 +165,7 @@ async def random_script(system):
     if system.secrecy is not None:
         background.append(deployment.spawn(system.faults.ask_for_keys()))
     background += [deployment.spawn(each.write()) for each in system.maps]
+    overload = system.overload.start()
     async with system.workload.traffic():
         if "durable" in plan:
             await asyncio.gather(system.faults.inject(), system.blackouts.inject())
@@ -168,6 +173,7 @@ async def random_script(system):
             await system.faults.inject()
     for task in background:
         task.cancel()
+    await asyncio.gather(*overload)
     for fault in network_faults:
         fault.heal()
     if "scale_to_zero" in plan:

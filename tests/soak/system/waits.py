@@ -14,7 +14,7 @@ import attrs
 from tests.soak.system.exemptions import Finding, uses
 from tests.soak.system.history import GROUP, WITNESS, Process, Sent
 from tests.soak.system.losses import owed_to
-from tests.soak.system.plan import READER_CONCURRENCY
+from tests.soak.system.plan import LARGE_BYTES, READER_CONCURRENCY
 
 MAX_WAIT_S = 15.0
 
@@ -61,6 +61,16 @@ def check_readiness(history):
             text = f"{process.name} was not ready from {process.started_at:.3f} to {last:.3f}"
             found = uses("not ready", history, history.processes_of(process.consumer))
             yield from _judge(text, process.started_at, last, [], found)
+
+
+def check_broadcasts(history):
+    """`broadcast` waits for a slow member for at most half of the cache TTL."""
+    for sent in history.sent:
+        if sent.accepted_at < inf and sent.size < LARGE_BYTES[0]:
+            text = f"{sent} was accepted only at {sent.accepted_at:.3f}"
+            since = sent.began_at + history.plan.cache_ttl_s / 2
+            found = uses("blocked", history, [sent.publisher])
+            yield from _judge(text, since, sent.accepted_at, [], found)
 
 
 def _judge(text, first, last, busy, found):
