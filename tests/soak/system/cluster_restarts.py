@@ -117,7 +117,8 @@ class ClusterRestarts:
         if "declared" in plan:
             stores = [deployment.stores[name] for name in plan.publisher_names]
             unfinished = {each for store in stores for each in unfinished_jobs(store)}
-            restart.finished = [sent for sent in settled if sent.id not in unfinished]
+            declared = [sent for sent in settled if plan.declares(sent.publisher.name)]
+            restart.finished = [sent for sent in declared if sent.id not in unfinished]
         pending_count = sum(
             sent.is_job and restart.began_at <= sent.accepted_at <= restart.stopped_at
             for sent in set(history.sent).difference(settled)

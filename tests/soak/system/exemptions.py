@@ -138,6 +138,9 @@ def _outages_until_expiry(history, receivers, sent, *, with_slowdowns):
     # however long peers retain them.
     has_parts = sent.id in history.audiences or sent.size >= LARGE_BYTES[0]
     is_awaited = has_parts and any(sent.began_at <= each.began_at for each in outages)
+    # A slow node keeps getting parts, and later messages, which start FIFO's gap_timeout.
+    if any(each.kind == "slowdown" for each in outages):
+        is_awaited = has_parts or "fifo" in plan
     retention_s = plan.cache_ttl_s if is_awaited else plan.retention_s(sent.publisher.name)
     return outages if due_at > sent.began_at + retention_s else []
 
