@@ -101,8 +101,9 @@ def must_succeed(history, request):
         and each.ready_at + ADVERTISEMENT_S < request.began_at
         and request.ended_at <= each.served_until
         and not any(
-            partition.overlaps(request.began_at - SPREAD_S, request.ended_at)
-            for partition in events.partitions_of(history, [each])
+            fault.overlaps(request.began_at - SPREAD_S, request.ended_at)
+            for find in (events.partitions_of, events.slowdowns_of)
+            for fault in find(history, [each])
         )
         for each in history.processes
     )
