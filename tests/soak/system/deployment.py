@@ -20,6 +20,7 @@ from tests.soak.system.instances import Instances
 from tests.soak.system.pauses import Pauses, owned_by
 from tests.soak.system.plan import INSTANCES, SMALL_OUTBOX
 from tests.soak.system.policies import Policies
+from tests.soak.system.recounts import Recounts
 from tests.soak.system.renewal import Renewal
 from tests.soak.system.sites import HUB, has_path
 
@@ -45,7 +46,8 @@ class AlarmRecorder(Delegate):
         role = self._process.role
         is_other_group = role == WITNESS and loss.reason.startswith("group_dropped_")
         if loss.is_final and is_running and role != "spy" and not is_other_group:
-            self._process.losses.append((self._deployment.now(), loss.reason, loss.count))
+            if count := self._deployment.recounts.new_count(self._process, loss):
+                self._process.losses.append((self._deployment.now(), loss.reason, count))
             self._deployment.log(f"{self._process.name} reports {loss.count} {loss.reason}")
 
 
@@ -101,6 +103,7 @@ class Deployment:
         self._tasks = []
         self._waiters = []
         self.patches = contextlib.ExitStack()
+        self.recounts = Recounts(self)
         self.pauses = Pauses()
         if self.plan.features & {"pauses", "relapses"}:
             self.patches.enter_context(self.pauses.installed())
