@@ -117,11 +117,18 @@ class LostMessageCounter:
         newly_lost = 0
         for stream in self._streams.values():
             for _, last in _unsettled_gaps(stream):
-                successor = stream.cached.find(last + 1)
-                if successor is not None and now - successor.received_at < REORDER_WINDOW_S:
+                if now - _revealed_at(stream, last) < REORDER_WINDOW_S:
                     break
                 newly_lost += self._settle(stream, last, self._first_offered(stream.key))
         return newly_lost
+
+    def has_gap(self, revealed_by: float) -> bool:
+        """Return whether a gap that had opened by the given time is neither filled nor counted."""
+        return any(
+            _revealed_at(stream, last) <= revealed_by
+            for stream in self._streams.values()
+            for _, last in _unsettled_gaps(stream)
+        )
 
     def settle(self, stream: Stream) -> None:
         """Count all gaps of a stream that is about to be discarded."""
@@ -146,6 +153,12 @@ class LostMessageCounter:
         if missed.count:
             self._missed.append(missed)
         return missed.count
+
+
+def _revealed_at(stream: Stream, last: int) -> float:
+    """Return when the message after a gap arrived, or -inf if it is no longer cached."""
+    successor = stream.cached.find(last + 1)
+    return -inf if successor is None else successor.received_at
 
 
 def _unsettled_gaps(stream: Stream) -> list[Range]:

@@ -127,9 +127,9 @@ class LostEnds:
             if end.announced_at + wait_s <= now and not self._is_offered(key):
                 self.settle(key)
 
-    def awaited(self) -> dict[StreamKey, int]:
+    def awaited(self, announced_by: float = inf) -> dict[StreamKey, int]:
         """Return the last announced message of each stream that still lacks it."""
-        ends = self._ends.items()
+        ends = ((key, end) for key, end in self._ends.items() if end.announced_at <= announced_by)
         return {key: end.last for key, end in ends if self._first_unseen(key) <= end.last}
 
     def settle(self, key: StreamKey) -> None:

@@ -10,6 +10,7 @@ from plumtree_quic import MemoryStore, PlumtreeConfig, testing
 from plumtree_quic.proto.broadcast.sync.pull import Puller
 from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs import inside
+from tests.rigs.downlink import limit_downlink
 from tests.rigs.marks import sweep
 
 pytestmark = pytest.mark.slow
@@ -286,3 +287,27 @@ async def random_outages(seed):
 @pytest.mark.parametrize("seed", sweep(range(10), ci=[0, 1, 2]))
 def test_random_outages_lose_nothing(seed):
     assert run_in_virtual_time(random_outages(seed), seed=seed) == []
+
+
+@pytest.mark.parametrize("store_class", [None, MemoryStore])
+def test_slow_reader_that_restarts_gets_what_it_had_yet_to_fetch(store_class):
+    """Only the publisher knows that the reader is behind, and it leaves too."""
+
+    async def restart_while_behind():
+        async with testing.cluster(2) as net:
+            seed, publisher = net
+            service = await start_service(net, store_class and store_class())
+            await publisher.broadcast(b"forms the tree", "other")
+            await asyncio.sleep(5)
+            with limit_downlink("reader", 60_000):
+                sent = await publish(publisher, 20, size=30_000)
+                await asyncio.sleep(3)
+                await service.leave()
+            await leave(publisher)
+            assert set(service.received) < sent
+            service.store = store_class and store_class()
+            await service.start(seed)
+            await asyncio.sleep(10)
+        assert set(service.received) == sent
+
+    run_in_virtual_time(restart_while_behind())
