@@ -524,7 +524,7 @@ def test_certificate_that_arrives_revoked_is_reported_as_revoked():
     cache.revoke(one.cert)
     assert cache.check_record(one.record(), 0.0) is SignatureVerdict.REVOKED
     assert cache.check_bundle(one.bundle(), 0.0) is SignatureVerdict.REVOKED
-    assert cache.counters.keys_signatures_checked == 0
+    assert cache.counters.keys_signatures_checked == 2  # a forgery must not pass for one
 
 
 def test_revoked_intermediate_revokes_its_leaves():
