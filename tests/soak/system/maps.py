@@ -14,7 +14,7 @@ import re
 import time
 from functools import partial
 
-from plumtree_quic import MapNotReady, NodeClosed, NotAllowed
+from plumtree_quic import MapNotReady, NodeClosed, NotAllowed, TimedOut
 from plumtree_quic.messages.direct import Direct
 from tests.rigs import inside
 from tests.soak.system.history import Event, MapWrite
@@ -119,7 +119,9 @@ class PublicMap:
                 self._old_files[process.name] = self._deployment.now(), file.read_bytes()
             elif self._makes_changes(process):
                 value = self._next_value()
-                with contextlib.suppress(MapNotReady, NodeClosed):
+                # Backpressure can outlast the timeout. The change then takes effect all the same.
+                timeouts = (TimedOut,) if "slow_member" in self._history.plan else ()
+                with contextlib.suppress(MapNotReady, NodeClosed, *timeouts):
                     await self._maps[process].put_many(dict.fromkeys(rng.sample(KEYS, 2), value))
                     await self._delete(process, rng.choice(KEYS))
                     self._history.counts[f"writes to {self.name}"] += 1
