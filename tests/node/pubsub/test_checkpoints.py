@@ -7,7 +7,7 @@ import pytest
 from plumtree_quic import Gap, testing
 from plumtree_quic.driver.streams import Streams
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages.broadcast import Chunk, Gossip, Repair
+from plumtree_quic.messages.broadcast import Chunk, Digest, Gossip, IHave, Repair
 from plumtree_quic.node.undelivered import HOLD_GRACE_S
 from plumtree_quic.proto.core import Core
 from plumtree_quic.testing import run_in_virtual_time
@@ -195,7 +195,8 @@ async def test_iterator_reports_an_overdue_gap_whose_repair_resumes_after_the_le
         for payload in (b"1", b"2", b"3"):
             await net[0].broadcast(payload, "news")
             await asyncio.sleep(0.1)
-        await asyncio.sleep(HOLD_GRACE_S + 1)
+        filter_frames(reader.node, lambda _, frame: not isinstance(frame, Digest | IHave))
+        await asyncio.sleep(HOLD_GRACE_S + 10)  # until no peer offers the message
         with monkeypatch.context() as patch:
             patch.setattr(Streams, "expects_more", lambda *_: False)
             await reader.node.leave()
