@@ -1,11 +1,14 @@
 """`plumtree-quic node`: runs one node until SIGTERM, SIGINT or `plumtree-quic leave`."""
 
 import asyncio
+import errno
 import gc
 import logging
 import os
+import signal
 import sys
 import threading
+import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -46,6 +49,8 @@ _LISTENING_EVENT = "node.listens"
 # report why the dial failed. The last is used for all further attempts, and equals the maximum
 # backoff between dials to a seed.
 _JOIN_TIMEOUTS_S = (6.0, 30.0, 300.0)
+# No event signals that a job has moved to the foreground, so poll.
+_FOREGROUND_POLL_S = 0.25
 
 
 class _StdioOptions(NamedTuple):
@@ -336,6 +341,21 @@ def format_message(message: Message) -> str:
     return f"{message.origin.name}{topic}: {escape_payload(message.payload)}"
 
 
+def _read_stdin() -> bytes:
+    """Read from standard input. In a terminal's background job, wait for the foreground."""
+    # With SIGTTIN blocked, a read in the background fails with EIO instead of stopping the process.
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTIN])
+    while True:
+        try:
+            # Not sys.stdin: the interpreter aborts at exit if a daemon thread holds its lock.
+            return os.read(0, 65_536)
+        except OSError as error:
+            # A terminal that was closed is no longer a tty.
+            if error.errno != errno.EIO or not os.isatty(0):
+                raise
+        time.sleep(_FOREGROUND_POLL_S)
+
+
 def _start_stdin_reader(node: Node, topic: str, joined: asyncio.Event) -> asyncio.Task[None]:
     loop = asyncio.get_running_loop()
     batches: asyncio.Queue[list[bytes]] = asyncio.Queue()
@@ -348,12 +368,10 @@ def _start_stdin_reader(node: Node, topic: str, joined: asyncio.Event) -> asynci
             loop.call_soon_threadsafe(batches.put_nowait, lines)
 
     def read() -> None:
-        # Runs in a thread because stdin may be a regular file, which event loops cannot poll. Uses
-        # os.read, because the interpreter aborts at exit if a daemon thread holds the lock of
-        # sys.stdin.
+        # Runs in a thread because stdin may be a regular file, which event loops cannot poll.
         partial_line = b""
         try:
-            while chunk := os.read(0, 65_536):
+            while chunk := _read_stdin():
                 *lines, partial_line = (partial_line + chunk).split(b"\n")
                 # An oversized line will be rejected anyway, so do not buffer all of it.
                 partial_line = partial_line[: node.config.max_message_size + 1]
