@@ -34,6 +34,7 @@ class Connector:
             stream_window_bytes=3 * max(settings.lane_window, 256 * 1024) // 2,
             connection_window_bytes=max(4 * settings.lane_window, 1024 * 1024),
             inspect_only=settings.inspect_only,
+            probe_bytes=settings.packet_bytes if settings.loopback else 0,
         )
         self._selector: EngineSelector | None = None
         if settings.engine != "aioquic":
@@ -99,7 +100,7 @@ class Connector:
             return None
 
         def select_engine(
-            peer: NodeId, handshake_rtt_s: float, confirmed_bytes: int, speaks_wire_1_2: bool
+            peer: NodeId, handshake_rtt_s: float, confirmed_bytes: int
         ) -> PathSettings:
             # Prefer the full node ID that we dialed: the handshake proves only the certificate
             # identity, which several processes may share.
@@ -112,7 +113,6 @@ class Connector:
                 confirmed_bytes=confirmed_bytes,
                 same_zone=record is None or record.zone == self._delegate.local_record().zone,
                 small_packets=small_packets,
-                speaks_wire_1_2=speaks_wire_1_2,
                 now=now,
             )
 

@@ -51,6 +51,7 @@ class EngineSettings:
         stream_window_bytes, connection_window_bytes: the QUIC flow control windows.
         max_streams: the number of streams that the peer may have open.
         inspect_only: if set, the client reads the server's first frame (Hello) and sends no frames.
+        probe_bytes: a packet size to test during the handshake, or 0.
         key_exchanges: the TLS groups to offer and accept. Releases before 0.3.0 support only X25519
             and SECP256R1, not the post-quantum group.
     """
@@ -61,6 +62,7 @@ class EngineSettings:
     max_streams: int = 16
     initial_rtt_s: float = 0.1
     inspect_only: bool = False
+    probe_bytes: int = 0
     key_exchanges: tuple[str, ...] = ("X25519MLKEM768", "X25519", "SECP256R1")
 
 
@@ -109,11 +111,11 @@ class PathSettings:
     max_packet_bytes: int = HANDSHAKE_PACKET_BYTES
 
 
-SelectEngine = Callable[[NodeId, float, int, bool], PathSettings]
+SelectEngine = Callable[[NodeId, float, int], PathSettings]
 """Selects the engine and packet sizes for a link.
 
-The arguments are the peer, the RTT in seconds (0 if unknown), the largest packet size known to get
-through, and whether the peer supports wire version 1.2.
+The arguments are the peer, the RTT in seconds (0 if unknown), and the largest packet size known to
+get through.
 """
 
 

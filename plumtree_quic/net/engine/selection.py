@@ -48,8 +48,8 @@ class EngineSelector:
     """Selects the engine and packet size of each connection when its handshake completes.
 
     `requested` is the value of the `engine` setting, and `packet_bytes` is the largest UDP payload
-    to send or accept. `loopback` says whether the socket is bound to a loopback address, which
-    allows large packets.
+    to send or accept. `loopback` says whether the socket is bound to a loopback address, where
+    neither the zone nor the RTT matters.
     """
 
     def __init__(self, requested: str, *, loopback: bool, packet_bytes: int) -> None:
@@ -67,7 +67,6 @@ class EngineSelector:
         confirmed_bytes: int = HANDSHAKE_PACKET_BYTES,
         same_zone: bool,
         small_packets: bool,
-        speaks_wire_1_2: bool = True,
         now: float,
     ) -> PathSettings:
         """Select the engine and packet sizes for a link to `peer`.
@@ -77,10 +76,7 @@ class EngineSelector:
         """
         small_packets = small_packets or now < self._small_packets_until.get(peer, now)
         if self._loopback and not small_packets:
-            # A peer without wire version 1.2 runs plumtree-quic 0.1.0. If it listens on all
-            # addresses, it accepts only Ethernet-sized packets, so start at the confirmed size.
-            initial_bytes = self._packet_bytes if speaks_wire_1_2 else confirmed_bytes
-            return PathSettings(self._engine, initial_bytes, self._packet_bytes)
+            return PathSettings(self._engine, confirmed_bytes, self._packet_bytes)
         if self._is_explicit:
             # An explicitly configured engine is used for every link.
             if small_packets:

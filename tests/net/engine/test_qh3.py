@@ -130,11 +130,11 @@ def test_auto_leaves_long_paths_and_other_zones_to_aioquic():
     assert not uses_qh3(0.001, False)
 
 
-def test_loopback_starts_with_large_packets_if_the_peer_supports_them():
-    selector = EngineSelector("qh3", loopback=True, packet_bytes=16_000)
-    for is_new, size in ((True, 16_000), (False, 1_200)):
-        options = {"rtt_s": 0.0, "same_zone": True, "small_packets": False, "now": 0.0}
-        assert selector.select_for_link("b", speaks_wire_1_2=is_new, **options) == PathSettings(
+def test_loopback_starts_with_the_confirmed_size_whatever_the_zone_and_rtt():
+    selector = EngineSelector("auto", loopback=True, packet_bytes=16_000)
+    for size in (16_000, 1_200):
+        options = {"rtt_s": 1.0, "same_zone": False, "small_packets": False, "now": 0.0}
+        assert selector.select_for_link("b", confirmed_bytes=size, **options) == PathSettings(
             "qh3", size, 16_000
         )
 

@@ -23,6 +23,9 @@ _LONG_HEADER = 0x80
 _FIXED_BIT = 0x40
 # The UDP payload of a 1,400-byte IPv6 packet, which fits through tunnels and cloud overlays.
 PADDED_INITIAL_BYTES = 1_352
+# How a probe for large packets ends; see `Handshake._make_probe`.
+_PROBE = b"plumtree probe 0"
+_PROBE_ACK = b"plumtree probe 1"
 
 
 class Handshake(AioquicEngine):
@@ -38,6 +41,7 @@ class Handshake(AioquicEngine):
         # Later handshake packets would overstate the RTT, because they are delayed by signing.
         self._retry_rtt_s = 0.0
         self._confirmed_bytes = HANDSHAKE_PACKET_BYTES
+        self._peer_probe_bytes = 0
         super().__init__(**kwargs)
 
     def datagrams_to_send(self, now: float) -> list[tuple[bytes, Address]]:
@@ -58,10 +62,35 @@ class Handshake(AioquicEngine):
         if datagrams:
             self._flights_sent += 1
             self._flight_sent_at = now
+            if probe := self._make_probe():
+                # After the datagram that opens the connection, and before the one that completes
+                # the flight. A ClientHello has two datagrams.
+                datagrams.insert(-1, (probe, datagrams[-1][1]))
         return datagrams
+
+    def _make_probe(self) -> bytes:
+        """Return a datagram that tests whether loopback-sized packets arrive, or b"".
+
+        A loopback address can lead to a port forwarder that drops them, and qh3 cannot shrink its
+        packets later. A probe also says whether the peer's has arrived. It looks like a short
+        header packet, so peers that know no probes discard it as undecryptable.
+        """
+        size = self._settings.probe_bytes or self._peer_probe_bytes
+        # Before the Retry, the server keeps no state.
+        is_due = self._retry_count if self._is_client else not self._handshake_complete
+        if size <= PADDED_INITIAL_BYTES or not is_due:
+            return b""
+        header = bytes([_FIXED_BIT]) + self._peer_cid.cid
+        trailer = _PROBE_ACK if self._peer_probe_bytes else _PROBE
+        return header + trailer.rjust(size - len(header), b"\0")
 
     def receive_datagram(self, data: bytes, addr: Address, now: float) -> None:
         """See `Engine`. A coalesced short header packet is passed to the successor engine."""
+        if data.endswith((_PROBE, _PROBE_ACK)):
+            self._peer_probe_bytes = len(data)
+            if data.endswith(_PROBE_ACK):
+                self._confirmed_bytes = max(self._confirmed_bytes, self._settings.probe_bytes)
+            return
         offset = _find_short_header_packet(data)
         if offset == len(data):
             super().receive_datagram(data, addr, now)
@@ -112,9 +141,7 @@ class Handshake(AioquicEngine):
             # aioquic normally applies these when it installs the 1-RTT keys, which we withheld.
             self._apply_transport_parameters(self._pending_server_transport_parameters)
             self._pending_server_transport_parameters = None
-        rtt_s = self._retry_rtt_s
-        packet_bytes = self._confirmed_bytes
-        path_settings = self._select_engine(peer_id, rtt_s, packet_bytes, self.speaks_wire_1_2)
+        path_settings = self._select_engine(peer_id, self._retry_rtt_s, self._confirmed_bytes)
         handover = Handover(
             handshake=self,
             is_confirmed=self._handshake_confirmed,
