@@ -14,6 +14,8 @@ Address = tuple[str, int]
 DEFAULT_PORT = 7946
 MAX_HOST_CHARACTERS = 255
 """The DNS limit on the length of a name (RFC 1035, section 2.3.4)."""
+# They need an interface name, which differs from machine to machine.
+LINK_LOCAL_PROBLEM = "IPv6 link-local addresses are unsupported"
 
 # Non-ASCII letters are allowed, because the resolver applies IDNA encoding.
 _HOST_NAME = re.compile(r"\w[\w-]*(\.\w[\w-]*)*\.?")
@@ -135,6 +137,11 @@ def is_host_name(host: str) -> bool:
     return bool(host) and numeric_address(join_address(host, DEFAULT_PORT)) is None
 
 
+def is_link_local(host: str) -> bool:
+    """Return whether `host` is an IPv6 link-local address, with or without an interface."""
+    return _is_ipv6(host) and ipaddress.ip_address(host).is_link_local
+
+
 def join_address(host: str, port: int) -> str:
     """Return "host:port", with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
@@ -180,8 +187,9 @@ def _undialable_reason(host: str) -> str:
     except ValueError:
         return ""
     if isinstance(address, ipaddress.IPv6Address):
+        # With an interface it is accepted, because the node can still join through its own dials.
         if address.is_link_local and address.scope_id is None:
-            return "a link-local address needs a %interface suffix"
+            return LINK_LOCAL_PROBLEM
         address = address.ipv4_mapped or address
     if address.is_unspecified or str(address).startswith("0."):
         return "it is a wildcard address"

@@ -325,6 +325,7 @@ class World:
             clocks=Clocks(self.clock.time, self.clock.time, None),
             rng=Random(f"{self.seed} {keys.node_id} {self.next_id()}"),
             make_resolver=_LocalhostResolver,
+            find_send_error=lambda *_: None,
         )
         # No QUIC engine is used here, but naming one skips auto-detection.
         config = attrs.evolve(config, engine="aioquic")

@@ -92,7 +92,7 @@ def test_endless_iterator_or_overlong_name_is_rejected():
         check_seeds(["a" * (MAX_HOST_CHARACTERS + 1) + ":1"])
 
 
-def test_only_the_first_addresses_of_a_name_are_used(monkeypatch):
-    answers = [(0, 0, 0, "", (f"127.0.0.{host}", 1)) for host in range(1, 255)]
+def test_addresses_of_a_name_are_limited(monkeypatch):
+    answers = [(0, 0, 0, "", (f"127.0.{host >> 8}.{host & 255}", 1)) for host in range(5_000)]
     monkeypatch.setattr("socket.getaddrinfo", lambda *_, **__: answers)
     assert len(resolve("many.example:1", socket.AF_INET)) == MAX_ADDRESSES_PER_NAME

@@ -3,6 +3,7 @@
 import pytest
 
 from plumtree_quic import PlumtreeConfig
+from plumtree_quic.driver.dialer import MAX_DIALS_PER_NAME
 from plumtree_quic.proto.membership.seeds import LOST_SEARCH_S, MAX_JOINED_BACKOFF_S
 from plumtree_quic.sim.cluster import Cluster
 
@@ -99,3 +100,67 @@ def test_lookups_slow_down_again_once_the_seed_is_back():
     cluster.start("a", location="old")
     cluster.run(LOST_SEARCH_S + BACK_S)
     assert 2 <= count_lookups(cluster, MAX_JOINED_BACKOFF_S) <= 4
+
+
+@pytest.mark.parametrize("down_s", [12.0, 60.0])
+@pytest.mark.parametrize("stop", [leave, Cluster.crash])
+def test_seed_is_found_although_another_answers_at_its_second_address(stop, down_s):
+    """The name is dual-stack, and members advertise only their first address."""
+    cluster = Cluster(seed=1)
+    cluster.dns["seed"] = ("a6", "b6", "a", "b")
+    for name in "ab":
+        cluster.locations[f"{name}6"] = cluster.start(name)
+    cluster.start("c", "seed")
+    assert cluster.run(BACK_S, cluster.views_agree)
+    stop(cluster, "a")
+    cluster.run(down_s)
+    cluster.locations["a6"] = cluster.start("a")
+    assert cluster.run(BACK_S, cluster.views_agree)
+
+
+def test_second_seed_is_found_after_the_first_has_returned():
+    cluster = Cluster(seed=1)
+    cluster.dns["seed"] = ("a", "b")
+    cluster.start("a")
+    cluster.start("b")
+    cluster.start("c", "seed")
+    assert cluster.run(BACK_S, cluster.views_agree)
+    leave(cluster, "a")
+    leave(cluster, "b")
+    for name in "ab":
+        cluster.run(20.0)
+        cluster.start(name)
+        assert cluster.run(BACK_S, cluster.views_agree)
+
+
+def record_dials(cluster):
+    """Return a list of the locations that are dialed from now on."""
+    locations = []
+    dial = cluster.dial
+    cluster.dial = lambda host, where, link: locations.append(where) or dial(host, where, link)
+    return locations
+
+
+@pytest.mark.parametrize("position", [0, 15, 16, 39])
+def test_name_reaches_a_node_at_any_position_with_a_bounded_number_of_dials(position):
+    cluster = Cluster(seed=1)
+    names = cluster.dns["seed"] = tuple(f"host{number}" for number in range(40))
+    cluster.start(names[position])
+    dialed = record_dials(cluster)
+    cluster.start("newcomer", "seed")
+    cluster.run(0.01)
+    assert len(set(dialed)) == len(dialed) == MAX_DIALS_PER_NAME
+    assert cluster.run(MAX_JOINED_BACKOFF_S, cluster.views_agree)
+
+
+@pytest.mark.slow
+def test_subnets_form_one_cluster_although_each_resolves_its_own_addresses_first():
+    cluster = Cluster(seed=1)
+    subnets = [[f"{net}{number}" for number in range(MAX_DIALS_PER_NAME)] for net in "ab"]
+    for near, far in (subnets, reversed(subnets)):
+        seed = f"seed-{near[0]}"
+        cluster.dns[seed] = (*near, *far)
+        for name in near:
+            cluster.start(name, seed)
+            cluster.run(0.5)
+    assert cluster.run(BACK_S, cluster.views_agree)
