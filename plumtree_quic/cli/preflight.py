@@ -54,13 +54,16 @@ from plumtree_quic.errors import (
     StoreError,
     escape,
 )
+from plumtree_quic.instance_dirs import instance_directories
 from plumtree_quic.net.engine.selection import choose_engine
 from plumtree_quic.net.engine.selftest import self_test
+from plumtree_quic.net.routes import find_send_error
 from plumtree_quic.net.udp import SOCKET_BUFFER_BYTES, open_socket, reaches_socket
 from plumtree_quic.node import Node
 from plumtree_quic.node.expiry import ca_expiries, crl_expiries
 from plumtree_quic.node.instance import bind_first_free, is_address_in_use
-from plumtree_quic.node.state_dir import missing_parents, read_epoch
+from plumtree_quic.node.state_dir import ClusterId, missing_parents, read_epoch
+from plumtree_quic.node.state_dir_owner import check_owner
 from plumtree_quic.node.state_dir_permissions import writable_by_others
 from plumtree_quic.security.audit import AuditLog
 from plumtree_quic.security.pki.ca_versions import last_version
@@ -86,6 +89,8 @@ MIN_OPEN_FILES = 1_024
 # Disk space for the epoch (start time) file, the known peers and SQLite's journal.
 MIN_STATE_DIR_BYTES = 16 << 20
 MAX_CONCURRENT_DIALS = 8
+
+_SeedAddresses = list[tuple[Address, int]]  # each with its address family
 
 
 class Severity(Enum):
@@ -127,6 +132,8 @@ def run_checks(settings: Settings, timeout_s: float = 5.0) -> Iterator[Finding]:
     yield from asyncio.run(_check_http(settings, is_running=is_running))
     yield from check_socket_buffers()
     yield from _check_state_dir(settings, is_running=is_running)
+    if credentials is not None:
+        yield from _check_state_dir_owner(settings.node, credentials)
     yield from _check_store(settings)
     if settings.node.socket_group:
         yield _check_socket_groups(settings)
@@ -399,6 +406,17 @@ def _check_state_dir(settings: Settings, *, is_running: bool) -> Iterator[Findin
     yield Finding("state_dir", Severity.WARNING, message, fix)
 
 
+def _check_state_dir_owner(node: NodeSettings, credentials: Credentials) -> Iterator[Finding]:
+    if node.state_dir is None:
+        return
+    root = Path(node.state_dir)
+    for directory in [root] if node.instance is None else instance_directories(root):
+        try:
+            check_owner(directory, ClusterId(credentials.trust_domain, credentials.cluster))
+        except ConfigError as error:
+            yield _failure_from_error("state_dir", error)
+
+
 def _check_store(settings: Settings) -> Iterator[Finding]:
     node = settings.node
     if not settings.config.storage.enabled or node.state_dir is None or node.instance is not None:
@@ -595,10 +613,17 @@ def _check_seeds(
         self_test()
     max_rtt_s = None
     with ThreadPoolExecutor(MAX_CONCURRENT_DIALS) as pool:
-        results = pool.map(
-            lambda seed: _check_seed(seed, settings, local, credentials, timeout_s), seeds
-        )
-        for finding, rtt_s in results:
+        targets = list(pool.map(partial(_resolve_seed, local), seeds))
+        has_usable_seed = not all(isinstance(target, Finding) for target in targets)
+
+        def check(seed: str, target: _SeedAddresses | Finding) -> tuple[Finding, float | None]:
+            if not isinstance(target, Finding):
+                return _dial_seed(seed, target, settings, credentials, timeout_s)
+            if target.severity is Severity.WARNING and not has_usable_seed:
+                return attrs.evolve(target, severity=Severity.FAILURE), None
+            return target, None
+
+        for finding, rtt_s in pool.map(check, seeds, targets):
             yield finding
             if rtt_s is not None:
                 max_rtt_s = max(rtt_s, max_rtt_s or 0.0)
@@ -608,13 +633,8 @@ def _check_seeds(
     return max_rtt_s
 
 
-def _check_seed(
-    seed: str,
-    settings: Settings,
-    local: _LocalAddresses,
-    credentials: Credentials | None,
-    timeout_s: float,
-) -> tuple[Finding, float | None]:
+def _resolve_seed(local: _LocalAddresses, seed: str) -> _SeedAddresses | Finding:
+    """Return the addresses at which the node could dial a seed, or why there are none."""
     check = "seed"
     advertised = local.advertised
     host, port = local.bound
@@ -626,10 +646,23 @@ def _check_seed(
             and not reaches_socket(address, (host or "::", port))
         ]
     except UnresolvedHost as error:
-        return Finding(check, Severity.FAILURE, error.problem, error.fix), None
+        return Finding(check, Severity.FAILURE, error.problem, error.fix)
     if not addresses:
         # It is common for all nodes to share one seed list.
-        return _passed(check, f"{seed} is our own address and will be skipped"), None
+        return _passed(check, f"{seed} is our own address and will be skipped")
+    if send_error := find_send_error(host, [address for address, _ in addresses]):
+        return _finding(check, Severity.WARNING, send_error)
+    return [each for each in addresses if not find_send_error(host, [each[0]])]
+
+
+def _dial_seed(
+    seed: str,
+    addresses: _SeedAddresses,
+    settings: Settings,
+    credentials: Credentials | None,
+    timeout_s: float,
+) -> tuple[Finding, float | None]:
+    check = "seed"
     if credentials is None:
         fix = "correct the certificate first"
         return Finding(check, Severity.WARNING, f"{seed} resolves, but was not dialed", fix), None

@@ -49,6 +49,7 @@ _FORMAT = b"plumtree-quic peers 1"
 # Unix time in milliseconds has 13 digits. A limit of 15 covers 30,000 years and fits on the wire.
 _MAX_EPOCH_DIGITS = 15
 MAX_EPOCH_BYTES = 4 << 10
+PEERS_FILE = "peers"
 LOCK_FILE = "lock"
 ADOPTION_LOCK_FILE = "adoption.lock"
 # An adopter stops when asked, but may first have to verify a large store.
@@ -64,6 +65,16 @@ class KnownPeer(NamedTuple):
     addresses: tuple[str, ...]
 
 
+class ClusterId(NamedTuple):
+    """What distinguishes one cluster from another."""
+
+    trust_domain: str
+    cluster: str
+
+    def __str__(self) -> str:
+        return f"cluster {self.cluster!r} of trust domain {self.trust_domain!r}"
+
+
 class StateDir:
     """A node's state directory.
 
@@ -72,7 +83,8 @@ class StateDir:
         trust_domain, cluster: this node's own. A peers file that names others is ignored.
 
     Attributes:
-        cluster: this node's cluster.
+        cluster: this node's cluster name.
+        cluster_id: that name and the trust domain.
         lock: the path of the lock file used by `acquire`.
     """
 
@@ -80,9 +92,10 @@ class StateDir:
         self.path = path
         self.lock = path / LOCK_FILE
         self._epoch_path = path / "epoch"
-        self._peers_path = path / "peers"
+        self._peers_path = path / PEERS_FILE
         self._trust_domain = trust_domain
         self.cluster = cluster
+        self.cluster_id = ClusterId(trust_domain, cluster)
         # The peers that this process last read from or wrote to the file.
         self._saved_peers: list[KnownPeer] = []
         self._is_peers_file_unread = False
@@ -120,7 +133,7 @@ class StateDir:
         try:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
-            raise self._unusable_error(error)
+            raise self.unusable_error(error)
 
     def create_parents(self, file: Path) -> None:
         """Create the directories that `file` needs, if it is in this one. Raises ConfigError."""
@@ -128,7 +141,7 @@ class StateDir:
             for directory in missing_parents(file, self.path):
                 directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
-            raise self._unusable_error(error)
+            raise self.unusable_error(error)
 
     def try_lock(self) -> int | None:
         """Create and lock the directory. Return None if another process holds the lock."""
@@ -136,7 +149,7 @@ class StateDir:
         try:
             return lock_file(self.lock)
         except OSError as error:
-            raise self._unusable_error(error)
+            raise self.unusable_error(error)
 
     def _lock_after_adoption(self) -> int | None:
         """Like `try_lock`, but if an adopter holds the lock, ask it to stop and wait for that."""
@@ -147,7 +160,7 @@ class StateDir:
         except FileNotFoundError:
             return None
         except OSError as error:
-            raise self._unusable_error(error)
+            raise self.unusable_error(error)
         deadline = time.monotonic() + ADOPTION_TIMEOUT_S
         try:
             while not _try_flock(adoption_fd):
@@ -160,11 +173,12 @@ class StateDir:
                 time.sleep(ADOPTION_POLL_INTERVAL_S)
             return self.try_lock()
         except OSError as error:
-            raise self._unusable_error(error)
+            raise self.unusable_error(error)
         finally:
             os.close(adoption_fd)
 
-    def _unusable_error(self, error: OSError) -> ConfigError:
+    def unusable_error(self, error: OSError) -> ConfigError:
+        """Return the error to raise if a file that the node needs cannot be written."""
         hint = write_error_hint(error, "use a directory that this process can write to")
         return ConfigError(f"state_dir {str(self.path)!r} cannot be used: {error.strerror}; {hint}")
 
@@ -183,7 +197,7 @@ class StateDir:
         try:
             write_atomically(self._epoch_path, str(epoch).encode())
         except OSError as error:
-            raise self._unusable_error(error)
+            raise self.unusable_error(error)
         return epoch
 
     def save_epoch(self, epoch: int) -> None:
@@ -239,8 +253,6 @@ class StateDir:
             reason = f"it cannot be read: {error.strerror or error}"
         except _InvalidPeersFile as error:
             reason = str(error)
-        except (ValueError, RecursionError):
-            reason = "it is corrupt: invalid JSON"
         extra = {"event": "peers.ignored", "reason": reason}
         logger.warning("ignoring %s: %s", self._peers_path, reason, extra=extra)
         return []
@@ -258,17 +270,10 @@ class StateDir:
         write_atomically(self._peers_path, _FORMAT + b" " + checksum + b"\n" + body)
 
     def _parse(self, content: bytes) -> list[KnownPeer]:
-        header, _, body = content.partition(b"\n")
-        if not header.startswith(_FORMAT + b" "):
-            raise _InvalidPeersFile("it is not a peers file in a supported format")
-        if header[len(_FORMAT) + 1 :] != hashlib.sha256(body).hexdigest().encode():
-            raise _InvalidPeersFile("it is corrupt: checksum mismatch")
-        value = json.loads(body)
-        if not isinstance(value, dict) or not isinstance(value.get("peers"), list):
-            raise _InvalidPeersFile("it is corrupt: fields are missing")
-        if (value.get("trust_domain"), value.get("cluster")) != (self._trust_domain, self.cluster):
+        cluster_id, entries = _decode_peers(content)
+        if cluster_id != self.cluster_id:
             raise _InvalidPeersFile("cluster name or trust domain mismatch")
-        peers = [self._parse_peer(entry) for entry in value["peers"][:MAX_PEERS]]
+        peers = [self._parse_peer(entry) for entry in entries[:MAX_PEERS]]
         return [peer for peer in peers if peer is not None]
 
     def _parse_peer(self, value: object) -> KnownPeer | None:
@@ -289,6 +294,31 @@ class StateDir:
 
 class _InvalidPeersFile(Exception):
     """The peers file is unusable. The message gives the reason."""
+
+
+def _decode_peers(content: bytes) -> tuple[ClusterId, list[object]]:
+    """Return a peers file's cluster and its unvalidated entries. Raises _InvalidPeersFile."""
+    header, _, body = content.partition(b"\n")
+    if not header.startswith(_FORMAT + b" "):
+        raise _InvalidPeersFile("it is not a peers file in a supported format")
+    if header[len(_FORMAT) + 1 :] != hashlib.sha256(body).hexdigest().encode():
+        raise _InvalidPeersFile("it is corrupt: checksum mismatch")
+    try:
+        value = json.loads(body)
+    except (ValueError, RecursionError):
+        raise _InvalidPeersFile("it is corrupt: invalid JSON") from None
+    match value:
+        case {"trust_domain": str(trust_domain), "cluster": str(cluster), "peers": [*entries]}:
+            return ClusterId(trust_domain, cluster), entries
+    raise _InvalidPeersFile("it is corrupt: fields are missing")
+
+
+def read_cluster_of_peers(directory: Path) -> ClusterId | None:
+    """Return the cluster that a directory's peers file names, or None without a usable file."""
+    try:
+        return _decode_peers(read_file(directory / PEERS_FILE, MAX_FILE_BYTES))[0]
+    except (OSError, _InvalidPeersFile):
+        return None
 
 
 def missing_parents(file: Path, state_dir: Path) -> list[Path]:

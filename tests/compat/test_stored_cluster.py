@@ -1,0 +1,18 @@
+"""In a state directory of an earlier release, the peers file names the cluster."""
+
+import pytest
+
+from plumtree_quic import ConfigError, Node
+from tests.compat.test_stored import copy_state
+from tests.rigs.nodes import quic
+from tests.rigs.pki import Pki
+
+
+async def test_peers_file_names_the_cluster_and_without_it_any_is_accepted(release, tmp_path):
+    state = copy_state(f"stored-{release}", tmp_path)
+    node = Node(quic(Pki("dev"), cluster="production"), listen="127.0.0.1:0", state_dir=state)
+    with pytest.raises(ConfigError, match="of cluster 'default' of trust domain 'dev'"):
+        await node.start()
+    (state / "peers").unlink()
+    async with node:
+        assert "production" in (state / "cluster-id").read_text()
