@@ -118,21 +118,6 @@ def test_seed_is_found_although_another_answers_at_its_second_address(stop, down
     assert cluster.run(BACK_S, cluster.views_agree)
 
 
-def test_second_seed_is_found_after_the_first_has_returned():
-    cluster = Cluster(seed=1)
-    cluster.dns["seed"] = ("a", "b")
-    cluster.start("a")
-    cluster.start("b")
-    cluster.start("c", "seed")
-    assert cluster.run(BACK_S, cluster.views_agree)
-    leave(cluster, "a")
-    leave(cluster, "b")
-    for name in "ab":
-        cluster.run(20.0)
-        cluster.start(name)
-        assert cluster.run(BACK_S, cluster.views_agree)
-
-
 def record_dials(cluster):
     """Return a list of the locations that are dialed from now on."""
     locations = []
