@@ -489,7 +489,7 @@ class DevCa:
                 contents.entries |= {
                     item.serial_number: item for item in crl if is_revocation(item)
                 }
-                contents.number = max(contents.number, crl_number(crl))
+                contents.number = max(contents.number, crl_number(crl) or 0)
                 if crl.next_update_utc is not None:
                     contents.days = _whole_days(crl.next_update_utc - crl.last_update_utc)
             if is_found:

@@ -3,6 +3,7 @@
 import contextlib
 import datetime
 import functools
+import shutil
 import threading
 
 import pytest
@@ -20,6 +21,7 @@ from plumtree_quic import (
     QuicConfig,
 )
 from plumtree_quic.net.settings import NetSettings
+from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.pki.issuers import Signature
 from tests.rigs import inside
 from tests.rigs.nodes import RecordingDelegate, running
@@ -184,6 +186,31 @@ async def test_corrupt_crl_degrades_health_until_it_is_repaired(tmp_path):
         (reason,) = a.health().reasons
         assert reason.startswith(f"cannot reload a file: {site.crl}")
         site.crl.write_bytes(good)
+        await until(lambda: not a.health().reasons)
+
+
+@pytest.mark.threat("revocation")
+async def test_crl_from_a_restored_ca_does_not_readmit_a_revoked_node(tmp_path, monkeypatch):
+    """A CA is restored from a backup, and signs a CRL that lacks a later revocation. A running node
+    keeps that revocation, and is degraded until the certificate is revoked again.
+    """
+    site = Site(tmp_path / "site", "a", "b")
+    restored = DevCa.open(shutil.copytree(site.folder, tmp_path / "backup"))
+    site.ca.revoke()
+    site.ca.revoke("b")
+    path = site.quic("b").credentials.path
+    later = datetime.datetime.now(datetime.UTC) + datetime.timedelta(seconds=10)
+    monkeypatch.setattr("plumtree_quic.security.certs._now", lambda: later)
+
+    def publish(crl_path):
+        shutil.copy(crl_path, tmp_path / "new").replace(site.crl)
+
+    async with running(site.node("a")) as (a,):
+        publish(restored.renew_crl())
+        await until(lambda: a.health().reasons and site.watches["a"].of("crl.unusable"))
+        assert "revoke again at once" in site.watches["a"].of("crl.unusable")[0]["reason"]
+        assert inside.quic(a).credentials.revocation.check(path, later).is_rejected
+        publish(restored.revoke("b"))
         await until(lambda: not a.health().reasons)
 
 

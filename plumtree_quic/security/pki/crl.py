@@ -44,7 +44,7 @@ class Crl:
         name: The issuer's name, normalized for comparison.
         key_id: The authority key identifier, if present.
         scope: The issuing distribution point, if present.
-        number: The CRL number, or 0.
+        number: The CRL number, if present.
         next_publish: When the CA plans to reissue it. Microsoft's CA (AD CS) announces this.
         defect: Why this CRL cannot prove that an unlisted certificate is unrevoked, or "". The
             revocations that it does list still apply.
@@ -59,7 +59,7 @@ class Crl:
     name: object = attrs.field(repr=False)
     key_id: bytes | None
     scope: x509.IssuingDistributionPoint | None
-    number: int
+    number: int | None
     last_update: datetime.datetime
     next_update: datetime.datetime | None
     next_publish: datetime.datetime | None
@@ -99,7 +99,7 @@ class Crl:
     @property
     def issue_order(self) -> tuple[datetime.datetime, int]:
         """A sort key, oldest first. Dates are in whole seconds, so the CRL number breaks ties."""
-        return self.last_update, self.number
+        return self.last_update, self.number or 0
 
     @property
     def stale_at(self) -> datetime.datetime:
@@ -261,10 +261,10 @@ def _files_in(directory: Path) -> list[Path]:
     return sorted(path for path in directory.iterdir() if not path.name.startswith("."))
 
 
-def crl_number(crl: x509.CertificateRevocationList) -> int:
-    """Return the CRL number (RFC 5280, section 5.2.3), or 0 if there is none."""
+def crl_number(crl: x509.CertificateRevocationList) -> int | None:
+    """Return the CRL number (RFC 5280, section 5.2.3), or None if there is none."""
     number = extension_of(crl, x509.CRLNumber)
-    return number.crl_number if number is not None else 0
+    return number.crl_number if number is not None else None
 
 
 def is_revocation(entry: x509.RevokedCertificate) -> bool:

@@ -33,6 +33,9 @@ from plumtree_quic.security.pki.issuers import CaId, IssuerIndex, ca_id, normali
 ON_STALE_CHOICES = ("open", "closed")
 """The values of `crl_on_stale`: "open" accepts a chain of unknown status, "closed" rejects it."""
 
+# A serial has 40 hex digits, and the security log truncates a reason at 1,000 characters.
+_MAX_SERIALS_SHOWN = 10
+
 
 class RevocationStatus(Enum):
     """The revocation status of a certificate. A chain has the worst status of its certificates."""
@@ -195,19 +198,16 @@ class Revocation:
         unusable = list(damaged.values())
         intact = [file for file in files if file.name not in damaged]
         warnings = [warning for file in intact for warning in _file_warnings(file, issuers)]
-        for old, is_rolled_back in _unsuperseded_crls(previous.crls, crls):
+        for old, replacements in _unsuperseded_crls(previous.crls, crls):
             is_trusted = _signer_id(old) in trusted
             if not is_trusted and (not old.serials or _is_retired(old, retired, anchors)):
                 continue
             crls.append(old)
             if old.source not in damaged:
-                problem = "was rolled back" if is_rolled_back else "a CRL has disappeared"
                 # When an intermediate CA is retired, its CRL is expected to disappear from a file
                 # that holds several CRLs, so that is only a warning.
-                is_error = is_trusted or is_rolled_back or old.source not in file_names
-                (unusable if is_error else warnings).append(
-                    f"{old.source}: {problem}; restore it (its revocations apply until a restart)"
-                )
+                is_error = is_trusted or bool(replacements) or old.source not in file_names
+                (unusable if is_error else warnings).append(_describe_loss(old, replacements))
         cas_with_crl = {
             ca_id(ca) for crl in crls for ca in index.candidates(crl) if _is_usable(crl, ca)
         }
@@ -278,8 +278,26 @@ def _file_warnings(file: CrlFile, cas: Sequence[x509.Certificate]) -> Iterator[s
             yield f"{file.name}: {reason}"
 
 
-def _unsuperseded_crls(previous: Sequence[Crl], loaded: Sequence[Crl]) -> list[tuple[Crl, bool]]:
-    """Return each previous CRL that is not superseded, and whether it was rolled back."""
+def _describe_loss(old: Crl, replacements: Sequence[Crl]) -> str:
+    """Return the warning for a CRL that disappeared, or was rolled back to `replacements`."""
+    dropped = sorted(old.serials.difference(*(crl.serials for crl in replacements)))
+    if dropped and any(_is_rollback(crl, old) for crl in replacements):
+        serials = ", ".join(f"{serial:x}" for serial in dropped[:_MAX_SERIALS_SHOWN])
+        if len(dropped) > _MAX_SERIALS_SHOWN:
+            serials += f" and {len(dropped) - _MAX_SERIALS_SHOWN:,} more"
+        return (
+            f"{old.source}: was rolled back, and no longer lists serial {serials}; restore it, or "
+            "if the CA was restored or copied, revoke again at once (the dropped revocations apply "
+            f"only until a restart or a CRL number above {old.number})"
+        )
+    problem = "was rolled back" if replacements else "a CRL has disappeared"
+    return f"{old.source}: {problem}; restore it (its revocations apply until a restart)"
+
+
+def _unsuperseded_crls(
+    previous: Sequence[Crl], loaded: Sequence[Crl]
+) -> list[tuple[Crl, list[Crl]]]:
+    """Return each previous CRL that is not superseded, and any that it was rolled back to."""
     by_issuer: dict[object, list[Crl]] = {}
     by_series: dict[object, list[Crl]] = {}
     for crl in (*loaded, *previous):
@@ -288,18 +306,35 @@ def _unsuperseded_crls(previous: Sequence[Crl], loaded: Sequence[Crl]) -> list[t
     current = set(loaded)
 
     def supersedes(new: Crl, old: Crl) -> bool:
-        # An earlier CRL may supersede an even older one, so CRLs do not pile up after rollbacks.
         if new in current:
-            return new.issue_order >= old.issue_order and _can_supersede(new, old)
-        return new.issue_order > old.issue_order and _can_supersede(new, old)
+            # Restoring the right CRL ends a rollback, although the wrong one has a later date.
+            is_restored = _is_rollback(old, new) and new.serials >= old.serials
+            is_newer = is_restored or new.issue_order >= old.issue_order
+        else:
+            # An earlier CRL may supersede an even older one, so rollbacks do not pile up CRLs.
+            is_newer = new.issue_order > old.issue_order
+        return is_newer and _can_supersede(new, old) and not _is_rollback(new, old)
 
     still_in_use = []
     for old in previous:
         series = by_series[old.name, old.key_id, old.series]
         if not any(supersedes(crl, old) for crl in chain(series, by_issuer[old.name])):
-            is_rolled_back = any(crl in current and _can_supersede(crl, old) for crl in series)
-            still_in_use.append((old, is_rolled_back))
+            replacements = [crl for crl in series if crl in current and _can_supersede(crl, old)]
+            still_in_use.append((old, replacements))
     return still_in_use
+
+
+def _is_rollback(new: Crl, old: Crl) -> bool:
+    """Whether `new` drops a serial of `old` without a higher CRL number (RFC 5280, section 5.2.3).
+
+    Dates cannot show this: a CA that was restored from a backup signs with the current date.
+    """
+    if old.number is None or new.series != old.series:
+        return False
+    if (new.number is not None and new.number > old.number) or new.serials >= old.serials:
+        return False
+    # The serials and number of a damaged or forged CRL prove nothing against a verified one.
+    return new.signer is None or old.is_signed_by(new.signer)
 
 
 def _can_supersede(new: Crl, old: Crl) -> bool:

@@ -42,7 +42,7 @@ class Ca:
         self.run(create)
         for name in "abc":
             self.run(self._issue, name)
-        self.run(self._publish)
+        self.publish()
 
     def run(self, script, name=""):
         result = subprocess.run(
@@ -57,6 +57,9 @@ class Ca:
 
     def revoke(self, name):
         self.run(self._revoke, name)
+        self.publish()
+
+    def publish(self):
         self.run(self._publish)
 
     def quic(self, name, on_stale="closed", crl="crls.pem"):
@@ -96,13 +99,55 @@ async def check_cluster_and_revocation(ca):
         assert peer_names(a) == {"b"}
 
 
+def check_renewals(ca, prune):
+    """Renewing, revoking and pruning raise no warning. The script `prune` drops the entry of c."""
+    quic = ca.quic("a")
+
+    def reload():
+        quic.reload()
+        assert quic.credentials.revocation.problems == ()
+        return sum(len(each.serials) for each in quic.credentials.revocation.crls)
+
+    ca.publish()
+    assert reload() == 0
+    ca.revoke("c")
+    assert reload() == 1
+    ca.publish()
+    assert reload() == 1
+    ca.run(prune)
+    ca.publish()
+    assert reload() == 0
+
+
 @needs("openssl")
 async def test_openssl_recipe(tmp_path):
     await check_cluster_and_revocation(Ca(tmp_path, OPENSSL))
 
 
-@needs("openssl", EASY_RSA or "easyrsa")
-async def test_easy_rsa(tmp_path):
+@needs("openssl")
+@pytest.mark.parametrize("is_numbered", [True, False])
+def test_openssl_renewals_are_no_rollback(tmp_path, is_numbered):
+    create, *others = OPENSSL
+    if not is_numbered:
+        create = create.replace("crlnumber = crlnumber", "")
+    ca = Ca(tmp_path, (create, *others))
+    assert (ca.quic("a").credentials.revocation.crls[0].number is not None) is is_numbered
+    check_renewals(ca, prune=": > index.txt")
+
+
+@needs("openssl")
+def test_restored_openssl_ca_is_a_rollback(tmp_path):
+    ca = Ca(tmp_path, OPENSSL)
+    ca.run("mkdir backup; cp index.txt crlnumber backup")
+    ca.revoke("b")
+    quic = ca.quic("a")
+    ca.run("cp backup/* .")
+    ca.publish()
+    quic.reload()
+    assert "revoke again at once" in quic.credentials.revocation.unusable[0]
+
+
+def easy_rsa(folder):
     scripts = (
         "$EASY init-pki; $EASY build-ca nopass; cp pki/ca.crt .",
         """$EASY --san="URI:spiffe://prod/node/$NAME" build-serverClient-full $NAME nopass
@@ -110,7 +155,17 @@ async def test_easy_rsa(tmp_path):
         "$EASY revoke $NAME",
         "$EASY gen-crl; mv pki/crl.pem crls.pem",
     )
-    await check_cluster_and_revocation(Ca(tmp_path, scripts, EASY=EASY_RSA, EASYRSA_BATCH="1"))
+    return Ca(folder, scripts, EASY=EASY_RSA, EASYRSA_BATCH="1")
+
+
+@needs("openssl", EASY_RSA or "easyrsa")
+async def test_easy_rsa(tmp_path):
+    await check_cluster_and_revocation(easy_rsa(tmp_path))
+
+
+@needs("openssl", EASY_RSA or "easyrsa")
+def test_easy_rsa_renewals_are_no_rollback(tmp_path):
+    check_renewals(easy_rsa(tmp_path), prune="sed -i /^R/d pki/index.txt")
 
 
 # cfssl prints base64. It encodes the issuer as a PrintableString, and openssl as a UTF8String.
@@ -136,6 +191,11 @@ async def test_crl_from_cfssl_for_a_ca_from_openssl(tmp_path):
     own = ca.quic("a").credentials
     assert own.revocation.crls[0].issuer.public_bytes() != own.leaf.issuer.public_bytes()
     await check_cluster_and_revocation(ca)
+
+
+@needs("openssl", "cfssl")
+def test_cfssl_renewals_are_no_rollback(tmp_path):
+    check_renewals(CfsslCrls(tmp_path), prune=": > serials")
 
 
 @needs("openssl", "cfssl")
@@ -194,3 +254,10 @@ async def test_vault_recipe(tmp_path, vault):
     ca.run("vault write pki/revoke certificate=@issuing.crt")
     ca.run(VAULT[-1])
     assert ca.status("a") is RevocationStatus.REVOKED
+
+
+@needs("openssl", "vault")
+def test_vault_renewals_are_no_rollback(tmp_path, vault):
+    ca = Ca(tmp_path, VAULT, **vault)
+    # `tidy` drops only expired entries. This drops them all, without waiting.
+    check_renewals(ca, prune="vault write pki_int/config/crl disable=true")

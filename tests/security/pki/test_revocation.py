@@ -684,6 +684,118 @@ def test_crl_number_detects_a_rollback_within_one_second(pki):
     assert "was rolled back" in revocation.problems[0]
 
 
+def numbered(pki, number, *certs, age, **options):
+    """Return a CRL that was issued `age` days ago. `number` can be None."""
+    extensions = [] if number is None else [(x509.CRLNumber(number), False)]
+    return crl(pki, *certs, last_update=days(-age), extensions=extensions, **options)
+
+
+def reloaded(pki, *contents):
+    """Return the state after one file has had each of `contents` in turn."""
+    revocation = None
+    for content in contents:
+        revocation = load(pki, content, previous=revocation)
+    return revocation
+
+
+@pytest.mark.parametrize(("old", "new"), [(3, 2), (3, 3), (1, 0), (0, 0), (3, None)])
+@pytest.mark.parametrize("age", [1, 2, 3], ids=["later", "same date", "earlier"])
+def test_dropping_a_serial_without_a_higher_number_is_a_rollback(pki, old, new, age):
+    a, b = (pki.node(name).cert for name in "ab")
+    revocation = reloaded(pki, numbered(pki, old, a, age=2), numbered(pki, new, b, age=age))
+    assert statuses(revocation, a, b) == ["revoked", "revoked"]
+    (problem,) = revocation.unusable
+    assert f"was rolled back, and no longer lists serial {a.serial_number:x};" in problem
+    assert "revoke again at once" in problem
+
+
+@pytest.mark.parametrize(("old", "new"), [(3, 4), (0, 1), (None, None), (None, 0)])
+def test_later_crl_may_drop_a_serial_if_its_number_is_higher_or_there_was_none(pki, old, new):
+    a = pki.node("a").cert
+    revocation = reloaded(pki, numbered(pki, old, a, age=2), numbered(pki, new, age=1))
+    assert (revocation.problems, statuses(revocation, a)) == ((), ["good"])
+
+
+@pytest.mark.parametrize("new", [2, 3, None])
+def test_later_crl_that_drops_nothing_needs_no_higher_number(pki, new):
+    a = pki.node("a").cert
+    revocation = reloaded(pki, numbered(pki, 3, a, age=2), numbered(pki, new, a, age=1))
+    assert (revocation.problems, len(revocation.crls)) == ((), 1)
+
+
+def test_rollback_lasts_until_the_number_passes_the_old_one(pki):
+    a = pki.node("a").cert
+    revocation = load(pki, numbered(pki, 5, a, age=9))
+    for number in range(1, 6):
+        revocation = load(pki, numbered(pki, number, age=9 - number), previous=revocation)
+        assert (len(revocation.problems), len(revocation.crls)) == (1, 2)
+        assert statuses(revocation, a) == ["revoked"]
+    revocation = load(pki, numbered(pki, 6, age=1), previous=revocation)
+    assert (revocation.problems, statuses(revocation, a)) == ((), ["good"])
+
+
+@pytest.mark.parametrize("number", [2, 5, None])
+@pytest.mark.parametrize("repair", ["restore", "revoke again"])
+def test_both_repairs_end_a_rollback(pki, number, repair):
+    a = pki.node("a").cert
+    original = numbered(pki, 5, a, age=3)
+    repaired = original if repair == "restore" else numbered(pki, 3, a, age=1)
+    revocation = reloaded(pki, original, numbered(pki, number, age=2), repaired)
+    assert (revocation.problems, len(revocation.crls)) == ((), 1)
+    assert statuses(revocation, a) == ["revoked"]
+
+
+def test_restoring_a_crl_keeps_what_a_copy_of_the_ca_revoked(pki):
+    a, b = (pki.node(name).cert for name in "ab")
+    original = numbered(pki, 5, a, age=3)
+    revocation = reloaded(pki, original, numbered(pki, 2, b, age=2), original)
+    assert statuses(revocation, a, b) == ["revoked", "revoked"]
+    assert "was rolled back" in revocation.unusable[0]
+
+
+@pytest.mark.parametrize("is_one_file", [False, True])
+def test_rollback_is_reported_only_once_no_file_lists_the_serial(pki, is_one_file):
+    a = pki.node("a").cert
+    original, restored = numbered(pki, 3, a, age=2), numbered(pki, 2, age=1)
+    contents = [original + restored] if is_one_file else [original, restored]
+    revocation = None
+    for _ in ("start", "reload"):
+        revocation = load(pki, *contents, previous=revocation)
+        assert (revocation.problems, statuses(revocation, a)) == ((), ["revoked"])
+    revocation = load(pki, restored, previous=revocation)
+    assert (len(revocation.unusable), statuses(revocation, a)) == (1, ["revoked"])
+
+
+def test_rollback_of_an_unverified_crl_is_detected(pki, below):
+    a = pki.node("a", issuer=below).cert
+    contents = numbered(pki, 3, a, age=2, ca=below), numbered(pki, 2, age=1, ca=below)
+    revocation = reloaded(pki, *contents)
+    assert "was rolled back" in revocation.unusable[0]
+    assert rejects(revocation, [a, below.cert, pki.ca.cert], NOW)
+
+
+def test_repairing_a_damaged_serial_is_no_rollback(pki):
+    a = pki.node("a", serial=0x123456789A).cert
+    good = numbered(pki, 3, a, age=1, encoding=Encoding.DER)
+    damaged = good.replace(bytes.fromhex("123456789a"), bytes.fromhex("123456789b"))
+    revocation = reloaded(pki, good, damaged, good)
+    assert (revocation.problems, len(revocation.crls)) == ((), 1)
+
+
+def test_new_ca_with_the_same_name_has_its_own_crl_numbers(pki):
+    new = Pki("test", common_name="test CA")
+    old_crl, new_crl = numbered(pki, 9, pki.node("a").cert, age=2), numbered(new, 1, age=1)
+    both = load_files([("crl", old_crl + new_crl)], [pki.ca.cert, new.ca.cert])
+    alone = load_files([("crl", new_crl)], [new.ca.cert], previous=both)
+    assert (both.problems, alone.problems) == ((), ())
+
+
+def test_rollback_warning_names_at_most_ten_serials(pki):
+    certs = [pki.node("a", serial=serial).cert for serial in range(1, 13)]
+    revocation = reloaded(pki, numbered(pki, 3, *certs, age=2), numbered(pki, 2, age=1))
+    assert "serial 1, 2, 3, 4, 5, 6, 7, 8, 9, a and 2 more;" in revocation.unusable[0]
+
+
 def test_crl_with_a_corrupt_signature_is_unread_despite_a_valid_one(tmp_path):
     first, second = (DevCa.create(tmp_path / name) for name in ("first", "second"))
     damaged = bytearray(
