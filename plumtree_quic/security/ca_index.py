@@ -16,9 +16,10 @@ from plumtree_quic.security.pki.diagnostics import uris_of
 from plumtree_quic.security.policy import spki_sha256_of
 
 INDEX_FILE = "ca.index"
+MAX_INDEX_BYTES = 256 << 20
 _HEADER = re.compile(r"complete [0-9a-f]{64}")
-# A serial number is positive, and has at most 159 bits (RFC 5280, section 4.1.2.2).
-_ENTRY = re.compile(r"(?!0)([1-7]?[0-9a-f]{1,39}) ([0-9]{1,12}) ([!-~]+)")
+# Other tools that sign with the CA's key can use any positive serial number, and any expiry.
+_ENTRY = re.compile(r"([1-9a-f][0-9a-f]*) (-?[0-9]{1,12}) ([!-~]+)")
 
 
 class CaIndex:
@@ -35,7 +36,10 @@ class CaIndex:
         """Load the index, which is incomplete if the file is missing. Raises CredentialsError."""
         path = directory / INDEX_FILE
         try:
-            content = path.read_bytes() if path.is_file() else b""
+            content = b""
+            if path.is_file():
+                _check_size(path.stat().st_size, f"{path} is")
+                content = path.read_bytes()
         except OSError as error:
             raise CredentialsError(f"cannot read {path}: {error.strerror}") from None
         lines = content.decode(errors="replace").splitlines()
@@ -71,8 +75,18 @@ class CaIndex:
         return [serial for serial, expiry in issued.items() if expiry >= when.timestamp()]
 
     def files(self) -> dict[str, bytes]:
-        """Return the file's name and content, for `write_files`."""
+        """Return the file's name and content, for `write_files`. Raises CredentialsError."""
         lines = [f"{self._header}\n"] if self.is_complete else []
         for name, issued in self._issued.items():
             lines += (f"{serial:x} {expiry} {name}\n" for serial, expiry in issued.items())
-        return {INDEX_FILE: "".join(lines).encode()}
+        content = "".join(lines).encode()
+        _check_size(len(content), f"{INDEX_FILE} would be")
+        return {INDEX_FILE: content}
+
+
+def _check_size(size: int, subject: str) -> None:
+    if size > MAX_INDEX_BYTES:
+        raise CredentialsError(
+            f"{subject} larger than {MAX_INDEX_BYTES >> 20} MiB; delete the lines of expired "
+            "certificates (the second field is the expiry, in Unix seconds)"
+        )

@@ -356,8 +356,7 @@ class DevCa:
             crl = self._read_crl()
             for name in names:
                 for serial in self._serials_to_revoke(name):
-                    entry = x509.RevokedCertificateBuilder().serial_number(serial)
-                    crl.entries.setdefault(serial, entry.revocation_date(_now()).build())
+                    crl.entries.setdefault(serial, _crl_entry(serial))
             write_files(self.directory, {path.name: self._sign_crl(crl, days) + crl.other_crls})
         return path
 
@@ -600,6 +599,12 @@ def _renewal_template(previous: x509.Certificate) -> x509.CertificateBuilder:
         if not isinstance(extension.value, x509.SubjectKeyIdentifier | x509.AuthorityKeyIdentifier):
             template = template.add_extension(extension.value, extension.critical)
     return template
+
+
+def _crl_entry(serial: int) -> x509.RevokedCertificate:
+    # The builder's methods reject a serial of over 159 bits, but nodes accept such a certificate.
+    revoked_at = _now().replace(tzinfo=None)
+    return x509.RevokedCertificateBuilder(serial_number=serial, revocation_date=revoked_at).build()
 
 
 def _common_name(text: str) -> x509.Name:

@@ -1,15 +1,18 @@
 """`certs renew`, revoking replaced certificates, and the advice about a damaged or expired CA."""
 
 import datetime
+import os
 import shlex
 from pathlib import Path
 
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 from plumtree_quic import CredentialsError, QuicConfig
 from plumtree_quic.cli.main import run
-from plumtree_quic.security import certs
+from plumtree_quic.security import ca_index, certs
 from plumtree_quic.security.certs import KEY_TYPES, DevCa
 from plumtree_quic.security.pki.diagnostics import describe_key
 
@@ -165,7 +168,7 @@ def test_revoke_warns_if_certificates_may_be_unrecorded(capsys, state, command):
     assert "earlier certificates of a may still be valid" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("line", [b"\xff", b"12 34", b"0 9999999999 a", b"f" * 40 + b" 1 a"])
+@pytest.mark.parametrize("line", [b"\xff", b"12 34", b"0 9999999999 a", b"-f 1 a"])
 def test_damaged_index_is_reported_and_kept(capsys, caplog, line):
     cli("a")
     damaged = (OUT / "ca.index").read_bytes() + line
@@ -177,6 +180,69 @@ def test_damaged_index_is_reported_and_kept(capsys, caplog, line):
     DevCa.open(OUT).issue_pem("a")
     assert "certificate of a is unrecorded" in caplog.text
     assert (OUT / "ca.index").read_bytes() == damaged
+
+
+def sign_elsewhere(name, number, not_after):
+    """Replace NAME.crt as another tool would, which uses the CA's key but not its index."""
+    leaf = load(name).leaf
+    builder = x509.CertificateBuilder(
+        issuer_name=leaf.issuer,
+        subject_name=leaf.subject,
+        public_key=leaf.public_key(),
+        serial_number=number,
+        not_valid_before=datetime.datetime.fromisoformat("1960-01-01"),
+        not_valid_after=datetime.datetime.fromisoformat(not_after),
+        extensions=list(leaf.extensions),
+    )
+    cert = builder.sign(load_pem_private_key((OUT / "ca.key").read_bytes(), None), hashes.SHA256())
+    (OUT / f"{name}.crt").write_bytes(cert.public_bytes(Encoding.PEM))
+
+
+@pytest.mark.parametrize("command", ["renew a", "--force a", "a"])
+@pytest.mark.parametrize("number", [1, 2**160 - 1, 2**240], ids=["1 bit", "160 bits", "241 bits"])
+def test_serial_of_any_length_is_recorded_and_revoked(command, number):
+    cli("a")
+    sign_elsewhere("a", number, "9999-12-31")
+    assert [cli(command), cli("revoke a"), cli("renew --crl")] == [0, 0, 0]
+    assert number in revoked_serials()
+
+
+def test_expiry_before_1970_leaves_the_index_readable():
+    cli("a")
+    sign_elsewhere("a", 1, "1969-01-01")
+    assert [cli("renew a"), cli("revoke a")] == [0, 0]
+
+
+def test_index_that_0_6_0_wrote_but_could_not_read_opens_whole():
+    cli("a")
+    with (OUT / "ca.index").open("a") as index:
+        index.write(f"{'f' * 40} 9999999999 a\n1 -31536000 a\n")
+    written = (OUT / "ca.index").read_bytes()
+    assert [cli("b"), cli("revoke a")] == [0, 0]
+    assert (OUT / "ca.index").read_bytes().startswith(written)
+    assert revoked_serials() == {serial("a"), 2**160 - 1}
+
+
+def test_index_of_over_256_mib_is_rejected(capsys):
+    cli("a")
+    os.truncate(OUT / "ca.index", (256 << 20) + 1)
+    for command in ("b", "renew a", "revoke a"):
+        assert cli(command) == 1
+        assert "ca.index is larger than 256 MiB; delete" in capsys.readouterr().err
+    assert cli("renew --crl") == 0
+
+
+def test_full_index_does_not_grow_and_still_revokes(capsys, caplog, monkeypatch):
+    cli("a")
+    before = {path: path.read_bytes() for path in OUT.iterdir()}
+    monkeypatch.setattr(ca_index, "MAX_INDEX_BYTES", len(before[OUT / "ca.index"]))
+    for command in ("b", "renew a"):
+        assert cli(command) == 1
+        assert "ca.index would be larger than" in capsys.readouterr().err
+    DevCa.open(OUT).issue_pem("a")
+    assert "certificate of a is unrecorded" in caplog.text
+    assert {path: path.read_bytes() for path in OUT.iterdir()} == before
+    assert cli("revoke a") == 0
 
 
 def test_second_ca_in_the_files_is_kept_during_a_rotation():
