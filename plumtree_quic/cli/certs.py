@@ -187,7 +187,9 @@ def revoke(out: str, days: int, names: tuple[str, ...]) -> None:
     nodes and reject their connections and signatures. Entries are never removed.
 
     Every unexpired certificate of NAME is revoked, including those that `certs renew` or --force
-    replaced. They are recorded in DIR/ca.index, except by releases before 0.6.0.
+    replaced. They are recorded in DIR/ca.index, except by releases before 0.6.0. If DIR/NAME.crt is
+    unreadable, the recorded ones are revoked with a warning. NAME can also be the full path of an
+    identity, such as /ns/prod/sa/api.
 
     To revoke a single certificate, or an unrecorded one, save a copy of it as DIR/NAME-old.crt, and
     revoke NAME-old. If you have no copy, deny the identity in the nodes' policy file.
@@ -196,8 +198,15 @@ def revoke(out: str, days: int, names: tuple[str, ...]) -> None:
     names. Requires the CA key, DIR/ca.key.
     """
     ca = DevCa.open(out)
-    path = ca.revoke(*names, days=days)
-    click.echo(f"{Path(out, path.name)}: {'revoked ' + ', '.join(names) if names else 'renewed'}")
+    report = ca.revoke_with_report(*names, days=days)
+    path = Path(out, report.crl_path.name)
+    click.echo(f"{path}: {'revoked ' + ', '.join(names) if names else 'renewed'}")
+    if names:
+        click.echo(
+            f"certificates: {report.revoked} revoked, {report.already_revoked} already revoked"
+        )
+    for warning in report.warnings:
+        click.echo(f"warning: {escape(warning)}", err=True)
     if uncertain := [name for name in names if not ca.has_full_record(name)]:
         click.echo(
             f"warning: earlier certificates of {', '.join(uncertain)} may still be valid, because "

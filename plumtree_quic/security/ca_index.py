@@ -1,8 +1,8 @@
 """The development CA's record of what it has issued, so that replaced certificates can be revoked.
 
-Each line of the file has a serial number, an expiry in Unix seconds and a name. The first line is
-`complete KEY_HASH` if the CA with that key has recorded every certificate. Releases before 0.6.0
-record none.
+Each line of the file has a serial number, an expiry in Unix seconds and a name or path. The first
+line is `complete KEY_HASH` if the CA with that key has recorded every certificate. Releases before
+0.6.0 record none.
 """
 
 import datetime
@@ -57,10 +57,10 @@ class CaIndex:
         return index
 
     def add(self, cert: x509.Certificate, *names: str) -> None:
-        """Record a new certificate under `names`, and under the node name in its identity."""
-        own_names = re.findall(r"spiffe://[^/ ]+/node/([!-~]+)", " ".join(uris_of(cert)))
+        """Record a new certificate under `names`, and under the name or path in its identity."""
+        paths = re.findall(r"spiffe://[^/ ]+(/[!-~]+)", " ".join(uris_of(cert)))
         expiry = int(cert.not_valid_after_utc.timestamp())
-        for name in (*names, *own_names):
+        for name in (*names, *map(short_name, paths)):
             self._issued.setdefault(name, {})[cert.serial_number] = expiry
 
     def add_existing(self, cert: x509.Certificate, *names: str) -> None:
@@ -70,8 +70,12 @@ class CaIndex:
         self.add(cert, *names)
 
     def unexpired(self, name: str, when: datetime.datetime) -> list[int]:
-        """Return the serial numbers of the certificates of `name` that last until `when`."""
-        issued = self._issued.get(name, {})
+        """Return the serials of the certificates of a name or path that last until `when`."""
+        issued: dict[int, int] = {}
+        for recorded, serials in self._issued.items():
+            # `issue_pem` records the path that it was given, which can end in an instance name.
+            if recorded in (name, short_name(name)) or recorded.startswith(f"{name}#"):
+                issued |= serials
         return [serial for serial, expiry in issued.items() if expiry >= when.timestamp()]
 
     def files(self) -> dict[str, bytes]:
@@ -82,6 +86,11 @@ class CaIndex:
         content = "".join(lines).encode()
         _check_size(len(content), f"{INDEX_FILE} would be")
         return {INDEX_FILE: content}
+
+
+def short_name(path: str) -> str:
+    """Return NAME for the path /node/NAME, and any other path unchanged."""
+    return path.removeprefix("/node/") or path
 
 
 def _check_size(size: int, subject: str) -> None:

@@ -19,7 +19,7 @@ from plumtree_quic import structs
 from plumtree_quic.errors import ConfigError, CredentialsError, Diagnostic
 from plumtree_quic.ids import NodeId
 from plumtree_quic.security.ca_directory import locked, write_files
-from plumtree_quic.security.ca_index import CaIndex
+from plumtree_quic.security.ca_index import INDEX_FILE, CaIndex, short_name
 from plumtree_quic.security.pki.credentials import (
     PrivateKey,
     QuicConfig,
@@ -32,7 +32,16 @@ from plumtree_quic.security.pki.formats import extract_crls, read_private_key
 from plumtree_quic.security.pki.identity import public_key_of
 from plumtree_quic.security.pki.key_usage import key_usage
 
-__all__ = ["CA_DAYS", "KEY_TYPES", "LEAF_DAYS", "MAX_DAYS", "DevCa", "Issued", "check_name"]
+__all__ = [
+    "CA_DAYS",
+    "KEY_TYPES",
+    "LEAF_DAYS",
+    "MAX_DAYS",
+    "DevCa",
+    "Issued",
+    "RevocationReport",
+    "check_name",
+]
 
 logger = logging.getLogger("plumtree_quic.security")
 
@@ -57,6 +66,23 @@ class Issued:
     cert_path: Path
     key_path: Path
     not_after: datetime.datetime
+
+
+@attrs.frozen
+class RevocationReport:
+    """The result of `DevCa.revoke_with_report`.
+
+    Attributes:
+        crl_path: The CRL that was written.
+        revoked: The number of certificates that were added to it.
+        already_revoked: The number of matching certificates that it already listed.
+        warnings: A message for each unreadable NAME.crt.
+    """
+
+    crl_path: Path
+    revoked: int
+    already_revoked: int
+    warnings: tuple[str, ...]
 
 
 @structs.define
@@ -337,10 +363,12 @@ class DevCa:
         """Add the certificates of `names` to the CRL, ``ca.crl``, and return its path.
 
         This revokes NAME.crt and every unexpired certificate recorded for that name, including
-        those that were replaced. See `has_full_record`.
+        those that were replaced. See `has_full_record`. If NAME.crt is unreadable, it revokes the
+        recorded ones and logs a warning.
 
         Args:
-            names: Nodes that have a certificate from this CA. If empty, the CRL is just renewed.
+            names: Nodes that have a certificate from this CA, or full paths as for `issue_pem`. If
+                empty, the CRL is just renewed.
             days: The time until the CRL's nextUpdate, 1 to 3650.
 
         Raises:
@@ -348,17 +376,35 @@ class DevCa:
             CredentialsError: A name is unknown, its certificate is from another CA, ca.index is
                 unusable, or the CRL cannot be read or written.
         """
+        report = self.revoke_with_report(*names, days=days)
+        for warning in report.warnings:
+            logger.warning("%s", warning, extra={"event": "credentials.warning"})
+        return report.crl_path
+
+    def revoke_with_report(self, *names: str, days: int = CRL_DAYS) -> RevocationReport:
+        """Like `revoke`, but count the certificates, and return warnings instead of logging."""
         _check_days(days)
+        serials: set[int] = set()
+        warnings = []
         path = self.directory / "ca.crl"
         # Several directories can link to one CRL.
         crl_directory = path.resolve().parent if os.path.isfile(path) else self.directory
         with self._locked(), locked(crl_directory):
             crl = self._read_crl()
-            for name in names:
-                for serial in self._serials_to_revoke(name):
-                    crl.entries.setdefault(serial, _crl_entry(serial))
+            for name in dict.fromkeys(map(self._resolve_name, names)):
+                found, warning = self._serials_to_revoke(name)
+                serials.update(found)
+                if warning:
+                    warnings.append(warning)
+            added = sorted(serials - crl.entries.keys())
+            crl.entries |= {serial: _crl_entry(serial) for serial in added}
             write_files(self.directory, {path.name: self._sign_crl(crl, days) + crl.other_crls})
-        return path
+        return RevocationReport(
+            crl_path=path,
+            revoked=len(added),
+            already_revoked=len(serials) - len(added),
+            warnings=tuple(warnings),
+        )
 
     def has_full_record(self, name: str) -> bool:
         """Return whether `revoke` knows of every certificate issued to `name`.
@@ -366,7 +412,7 @@ class DevCa:
         It may not if a release before 0.6.0 has used the CA, or ``ca.index`` was lost. Raises
         ConfigError if the name is invalid, and CredentialsError if that file is unusable.
         """
-        check_name(name)
+        name = self._resolve_name(name)
         with self._locked():
             return self._read_index(name).is_complete
 
@@ -432,24 +478,60 @@ class DevCa:
     def _read_index(self, name: str) -> CaIndex:
         """Return the index, including NAME.crt if this CA issued it."""
         index = CaIndex.read(self.directory, self.cert)
-        if os.path.isfile(self._paths(name)[0]):
+        if not name.startswith("/") and os.path.isfile(self._paths(name)[0]):
             with contextlib.suppress(CredentialsError):
                 index.add_existing(self._read_certificate(name))
         return index
 
-    def _serials_to_revoke(self, name: str) -> list[int]:
-        check_name(name)
+    def _resolve_name(self, name: str) -> str:
+        """Validate a name or path. Return a name if it can have a NAME.crt, and else the path."""
+        if not name.startswith("/"):
+            check_name(name)
+            return name
+        NodeId.parse(f"spiffe://{self.trust_domain}{name}")
+        try:
+            check_name(short_name(name))
+        except ConfigError:
+            return name
+        return short_name(name)
+
+    def _serials_to_revoke(self, name: str) -> tuple[list[int], str]:
+        """Return the serial numbers of a resolved name, and a warning or ""."""
         # A node with a slow clock still accepts a certificate that has just expired.
         serials = CaIndex.read(self.directory, self.cert).unexpired(name, _now() - _BACKDATE)
-        if serials and not os.path.exists(self._paths(name)[0]):
-            return serials
+        if name.startswith("/"):
+            if not serials:
+                raise CredentialsError(
+                    f"{self.directory / INDEX_FILE} records no unexpired certificate for {name}; "
+                    "nothing was revoked: check the path and --out, or save a copy of the "
+                    "certificate there as NAME.crt, and revoke NAME"
+                )
+            return serials, ""
+        path, _ = self._paths(name)
+        if serials and not os.path.lexists(path):
+            return serials, ""
         try:
-            return [*serials, self._read_certificate(name).serial_number]
+            return [*serials, self._read_certificate(name).serial_number], ""
         except CredentialsError as error:
+            problem = Diagnostic(error).problem
+        if not serials or self._is_from_another_ca(path, serials):
             raise CredentialsError(
-                f"{Diagnostic(error).problem}; nothing was revoked: check the name and "
-                "--out, or restore that file from the node's copy"
-            ) from None
+                f"{problem}; nothing was revoked: check the name and --out, or restore that file "
+                "from the node's copy"
+            )
+        return serials, (
+            f"{problem}; the recorded certificates of {name} are revoked, but that file's own may "
+            f"be missing from the CRL: restore it from the node's copy, and revoke {name} again"
+        )
+
+    def _is_from_another_ca(self, path: Path, own_serials: list[int]) -> bool:
+        """Whether a file that fails verification belongs to another CA, and is not just damaged."""
+        try:
+            cert = _read_certificates(path)[0]
+        except CredentialsError:
+            return False
+        key_id = extension_of(cert, x509.AuthorityKeyIdentifier)
+        return key_id != self._authority_key_id() and cert.serial_number not in own_serials
 
     def _read_renewable(self, name: str, crl: _CrlContents) -> tuple[NodeId, x509.Certificate]:
         check_name(name)

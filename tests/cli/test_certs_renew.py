@@ -182,6 +182,114 @@ def test_damaged_index_is_reported_and_kept(capsys, caplog, line):
     assert (OUT / "ca.index").read_bytes() == damaged
 
 
+def flip_byte(path, part):
+    """Corrupt a certificate so that it still parses. `part` selects the bytes to change."""
+    cert = x509.load_pem_x509_certificate(path.read_bytes())
+    old = part(cert)
+    der = cert.public_bytes(Encoding.DER).replace(old, old[:-1] + bytes([old[-1] ^ 1]))
+    path.write_bytes(x509.load_der_x509_certificate(der).public_bytes(Encoding.PEM))
+
+
+def authority_key_id(cert):
+    return cert.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value.key_identifier
+
+
+DAMAGE = {
+    "empty": lambda path: path.write_bytes(b""),
+    "truncated": lambda path: os.truncate(path, 200),
+    "directory": lambda path: (path.unlink(), path.mkdir()),
+    "broken link": lambda path: (path.unlink(), path.symlink_to("missing")),
+    "signature": lambda path: flip_byte(path, lambda cert: cert.signature),
+    "serial": lambda path: flip_byte(path, lambda cert: cert.serial_number.to_bytes(20)[-8:]),
+    "key ID": lambda path: flip_byte(path, authority_key_id),
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGE)
+def test_unreadable_certificate_does_not_block_revocation(capsys, caplog, damage):
+    cli("a b")
+    serials = {serial("a"), serial("b")}
+    cli("renew a")
+    serials.add(serial("a"))
+    DAMAGE[damage](OUT / "a.crt")
+    assert cli("revoke a b") == 0
+    assert revoked_serials() == serials
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert warning.startswith("warning: ")
+    assert "a.crt" in warning
+    assert "that file's own may be missing" in warning
+    assert caplog.text == ""
+    assert DevCa.open(OUT).revoke("a") == OUT.absolute() / "ca.crl"
+    assert "that file's own may be missing" in caplog.text
+
+
+@pytest.mark.parametrize("fault", ["unrecorded", "foreign"])
+def test_unrecorded_damaged_or_foreign_certificate_revokes_nothing(capsys, fault):
+    cli("a b")
+    other = DevCa.create("other").issue("a").cert_path.read_bytes()
+    (OUT / "a.crt").write_bytes(other if fault == "foreign" else b"")
+    if fault == "unrecorded":
+        (OUT / "ca.index").unlink()
+    assert cli("revoke b a") == 1
+    assert "nothing was revoked" in capsys.readouterr().err
+    assert not (OUT / "ca.crl").exists()
+
+
+def issue_pem(name):
+    pem, _ = DevCa.open_or_create(OUT).issue_pem(name)
+    return x509.load_pem_x509_certificate(pem).serial_number
+
+
+@pytest.mark.parametrize(
+    "path", ["/ns/prod/sa/api", "/api", "/node/a", "/node/A", "/node/a/b", "/node/ca", "/api#one"]
+)
+def test_revoke_takes_every_path_that_issue_pem_accepts(capsys, path):
+    serials = {issue_pem(path), issue_pem(path)}
+    issue_pem(f"{path}2")
+    issue_pem("api")
+    assert cli(f"revoke {path}") == 0
+    assert revoked_serials() == serials
+    assert capsys.readouterr().err == ""
+
+
+def test_path_of_a_node_covers_the_certificates_of_its_name():
+    cli("a")
+    serials = {serial("a"), issue_pem("a"), issue_pem("/node/a"), issue_pem("/node/a#one")}
+    assert cli("revoke /node/a") == 0
+    assert revoked_serials() == serials
+
+
+def test_path_covers_its_instances_and_renewals():
+    cert, key = DevCa.create(OUT).issue_pem("/ns/api")
+    (OUT / "api.crt").write_bytes(cert)
+    (OUT / "api.key").write_bytes(key)
+    with (OUT / "ca.index").open("a") as index:
+        index.write("1 9999999999 /ns/api#one\n")  # as 0.6.0 recorded it
+    serials = {1, serial("api")}
+    assert [cli("renew api"), cli("revoke /ns/api")] == [0, 0]
+    assert revoked_serials() == {*serials, serial("api")}
+
+
+def test_unknown_or_invalid_path_revokes_nothing():
+    cli("a")
+    # A path names an identity, never a file.
+    Path("a.crt").write_bytes((OUT / "a.crt").read_bytes())
+    for path in ("/ns/unknown", "/node/ca", "/a", str(Path("a").absolute())):
+        with pytest.raises(CredentialsError, match="records no unexpired certificate"):
+            DevCa.open(OUT).revoke("a", path)
+    assert [cli(f"revoke a {path}") for path in ("/", "/node/", "/node/../a")] == [2, 2, 2]
+    assert not (OUT / "ca.crl").exists()
+
+
+def test_revoke_counts_each_certificate_once(capsys):
+    assert [cli("a b"), cli("renew a"), cli("revoke a /node/a")] == [0, 0, 0]
+    assert capsys.readouterr().out.endswith("\ncertificates: 2 revoked, 0 already revoked\n")
+    assert cli("revoke a b") == 0
+    assert capsys.readouterr().out.endswith("\ncertificates: 1 revoked, 2 already revoked\n")
+    assert cli("revoke") == 0
+    assert capsys.readouterr().out.endswith("ca.crl: renewed\n")
+
+
 def sign_elsewhere(name, number, not_after):
     """Replace NAME.crt as another tool would, which uses the CA's key but not its index."""
     leaf = load(name).leaf
