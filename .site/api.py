@@ -42,7 +42,7 @@ SUBMODULES = {
         "cluster Net BlockingNet Fault fake_nodes run_in_virtual_time",
         "testing.md",
     ),
-    "plumtree_quic.security.certs": ("DevCa Issued", None),
+    "plumtree_quic.security.certs": ("DevCa Issued RevocationReport", None),
     "plumtree_quic.security.policy": ("Rule", None),
     "plumtree_quic.config": ("Settings NodeSettings Setting Written", None),
     "plumtree_quic.logs": ("JsonLines Limit", "monitoring.md"),
@@ -145,7 +145,7 @@ Everything in `__all__`, for writing your own store |
 | `plumtree_quic.logs` | `JsonLines`, `Limit` |
 | `plumtree_quic.node` | `Delegate`, `Message`, `Node` |
 | `plumtree_quic.observe.measures` | `Measures` |
-| `plumtree_quic.security.certs` | `DevCa`, `Issued` |
+| `plumtree_quic.security.certs` | `DevCa`, `Issued`, `RevocationReport` |
 | `plumtree_quic.security.policy` | `Policy`, `Rule` |
 
 ## Running the examples

@@ -49,7 +49,7 @@ MODULES = {
     "plumtree_quic.logs": ("JsonLines", "Limit"),
     "plumtree_quic.node": ("Delegate", "Message", "Node"),
     "plumtree_quic.observe.measures": ("Measures",),
-    "plumtree_quic.security.certs": ("DevCa", "Issued"),
+    "plumtree_quic.security.certs": ("DevCa", "Issued", "RevocationReport"),
     "plumtree_quic.security.policy": ("Policy", "Rule"),
 }
 # Applications implement these and the node calls them, so no argument may be added or removed.
