@@ -1,9 +1,9 @@
-"""Programs for 0.4.0 whose requests wait for a slot. Pass the name of one to run it."""
+"""Programs for earlier releases whose requests wait for a slot. Pass the name of one to run it."""
 
 import asyncio
 import sys
 
-from plumtree_quic import TimedOut
+from plumtree_quic import HandlerBusy, TimedOut
 from plumtree_quic.testing import cluster, run_in_virtual_time
 
 
@@ -31,6 +31,28 @@ async def timeout_in_a_queue(caller, server):
     outcomes = await asyncio.gather(*calls, return_exceptions=True)
     for kind in (TimeoutError, TimedOut):
         assert sum(isinstance(each, kind) for each in outcomes) == 3, outcomes
+
+
+async def retry_when_busy(caller, server):
+    started = []
+
+    @server.handler("export", concurrency=1)
+    async def export(request):
+        started.append(request)
+        return await asyncio.sleep(6, b"done")
+
+    async def call():
+        while True:
+            try:
+                return await caller.request_any(b"", handler="export", timeout=10)
+            except HandlerBusy:
+                await asyncio.sleep(1)
+
+    for _ in range(5):
+        await call()
+    for _ in range(5):
+        await asyncio.gather(call(), call())
+    assert len(started) == 15
 
 
 async def main(program):

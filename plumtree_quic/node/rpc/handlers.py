@@ -424,7 +424,8 @@ class Handlers:
             discard(result)
         latency_s = time.monotonic() - incoming.arrived_at
         incoming.handler.stats.latency.observe(latency_s)
-        incoming.handler.history.durations.append(latency_s - incoming.waited_s)
+        duration_s = latency_s - incoming.waited_s
+        incoming.handler.history.durations.append(duration_s)
         if incoming.caller_state.is_gone:
             if error is not None and not isinstance(error, asyncio.CancelledError):
                 self._record_error(incoming, error)
@@ -439,6 +440,7 @@ class Handlers:
                 size = len(payload)
                 is_large = size > wire.MAX_PAYLOAD_BYTES and self._needs_pieces(incoming, size)
                 incoming.handler.health.record_success()
+                incoming.handler.history.record_success(duration_s, incoming.handler.concurrency)
         except BaseException as failure:
             error = failure
         if error is not None:

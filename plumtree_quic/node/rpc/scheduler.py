@@ -5,7 +5,7 @@
 
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 import attrs
@@ -114,22 +114,46 @@ class Scheduler:
 
     def start_waiting(self, handler: Handler) -> None:
         """Fill the free slots from the queue, and offer the rest to the callers that watch."""
-        while handler.waiting.size and not handler.is_full and (incoming := self._choose(handler)):
-            handler.waiting.end_turn(incoming.request.origin)
-            self._start_delayed(incoming)
+        while handler.waiting.size and not handler.is_full and self._start_next(handler):
+            pass
         if handler.watchers and not handler.is_full:
             self._report_free_slots(handler)
 
-    def _choose(self, handler: Handler) -> IncomingRequest | None:
-        """Return the queued request that gets the next slot, or None if none may start."""
+    def _start_next(self, handler: Handler) -> bool:
+        """Start the first request that can finish, if any, and shed those ahead of it."""
+        chosen = None
+        too_late = []
+        for incoming in self._by_priority(handler):
+            if not self._is_too_late(incoming):
+                chosen = incoming
+                break
+            too_late.append(incoming)
+        for incoming in too_late:
+            self._shed(incoming)
+        if chosen is None:
+            return False
+        handler.waiting.end_turn(chosen.request.origin)
+        self._start_delayed(chosen)
+        return True
+
+    def _by_priority(self, handler: Handler) -> Iterator[IncomingRequest]:
+        """Yield the queued requests that may start, in the order in which they get a slot."""
         now = self._transport.loop.time()
         estimate = handler.history.estimate(now)
         at_risk = []
         for incoming in handler.waiting.in_turn(handler.has_slot_for):
-            if not estimate.is_at_risk(incoming.age_s(now), incoming.timeout_s, incoming.rtt_s):
-                return incoming
-            at_risk.append(incoming)
-        return max(at_risk, key=lambda incoming: incoming.deadline, default=None)
+            if estimate.is_at_risk(incoming.age_s(now), incoming.timeout_s, incoming.rtt_s):
+                at_risk.append(incoming)
+            else:
+                yield incoming
+        yield from sorted(at_risk, key=lambda incoming: incoming.deadline, reverse=True)
+
+    def _is_too_late(self, incoming: IncomingRequest) -> bool:
+        """Return whether a queued request cannot finish in time, and its caller knows SHED."""
+        left_s = incoming.deadline - self._transport.loop.time()
+        if not incoming.handler.history.is_too_late(left_s, incoming.timeout_s):
+            return False
+        return self._transport.has_feature(incoming.request.origin, Feature.REROUTING)
 
     def _start_delayed(self, incoming: IncomingRequest) -> None:
         incoming.move_to(None)
@@ -139,7 +163,11 @@ class Scheduler:
     def on_recall(self, peer: NodeId, message: Direct) -> None:
         """Reject a request that its caller wants to move, unless it has started."""
         incoming = self._requests.get((peer, message.seq))
-        if incoming is not None and incoming.queue is not None:
+        if incoming is None or incoming.queue is None:
+            return
+        if self._is_too_late(incoming):
+            self._shed(incoming)  # the other member would start it, because it has a free slot
+        else:
             self._reject(incoming, RejectReason.RECALLED)
 
     def on_watch(self, peer: NodeId, message: Direct) -> None:

@@ -7,8 +7,9 @@ the most time left. While callers cancel requests, the age at which they do so a
 deadline.
 
 The estimate only orders the queue, because it cannot tell a slow handler from one that has just
-recovered from a stall. A request is shed only when its time is up: just before its deadline, so
-that the caller learns that it never ran.
+recovered from a stall. Shedding needs stronger evidence. A request is shed instead of being started
+or moved if even the quickest recent call took longer than it has left. Otherwise, it is shed just
+before its deadline. Either way, the caller learns that it never ran.
 """
 
 from collections import deque
@@ -20,12 +21,14 @@ from plumtree_quic import structs
 
 # Enough for a 90th percentile, and few enough to follow a handler that has become slower.
 SAMPLES = 32
+# With fewer successful calls, one slow outlier could shed the whole queue.
+MIN_SAMPLES = 3
 # A call that is canceled at its deadline shows only a lower bound of its duration. With this much
 # headroom, the estimate doubles until calls finish again.
 HEADROOM = 2
 # The share of its timeout that a request reserves for delays outside the handler, besides the RTT.
 MARGIN_SHARE = 0.01
-# No request is at risk or shed within this share of its timeout.
+# No request is at risk or expires within this share of its timeout.
 GRACE_SHARE = 0.1
 # A large request yields to newer ones if its upload has not begun within this share of its timeout.
 UPLOAD_SHARE = 0.5
@@ -57,8 +60,23 @@ class CallHistory:
     """A handler's recent calls. `durations` are the seconds for which they held their slots."""
 
     durations: deque[float] = attrs.field(factory=lambda: deque(maxlen=SAMPLES))
+    _successful: deque[float] = attrs.field(factory=deque)
     _canceled_after_s: float = inf
     _canceled_at: float = 0.0
+
+    def record_success(self, duration_s: float, concurrency: int) -> None:
+        """Note a call that returned in time. Others do not show how long the whole work takes."""
+        self._successful.append(duration_s)
+        # A stall delays the calls in all slots at once. They must not displace the quick ones.
+        if len(self._successful) > SAMPLES + concurrency:
+            self._successful.popleft()
+
+    def is_too_late(self, left_s: float, timeout_s: float) -> bool:
+        """Return whether a request has waited so long that the quickest call no longer fits."""
+        if len(self._successful) < MIN_SAMPLES or any(each <= left_s for each in self._successful):
+            return False
+        # A caller whose whole timeout is shorter expects a quicker kind of call.
+        return any(each < timeout_s for each in self._successful)
 
     def record_cancel(self, after_s: float, now: float) -> None:
         """Note that a caller gave up before its deadline, as it does under `asyncio.timeout`."""

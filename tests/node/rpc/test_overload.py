@@ -161,8 +161,8 @@ def test_backlog_that_can_still_finish_is_not_overtaken_by_new_requests():
 def test_excess_of_a_burst_is_rejected_without_running():
     async def test(ask, started):
         outcomes = await asyncio.gather(*(ask(3) for _ in range(10)))
-        assert Counter(outcomes) == {"answered": 3, "TimedOut": 1, "QueueTimeout": 6}
-        assert len(started) == 4  # and `request_any` did not send them again
+        assert Counter(outcomes) == {"answered": 3, "QueueTimeout": 7}
+        assert len(started) == 3  # and `request_any` did not send them again
 
     with_handler(test)
 
