@@ -4,6 +4,7 @@ import json
 import math
 import subprocess
 import sys
+from typing import Any
 
 import pytest
 
@@ -43,6 +44,15 @@ def test_programs_send_what_they_sent_before(release, released, results, tmp_pat
     for label in labels:
         accepted = {way: text for way, text in before[label].items() if text is not None}
         assert {way: results[label][way] for way in accepted} == accepted, label
+    for label in typed_programs.RECOMPUTED:
+        assert (before[label]["by_encode"] is None) == (release == "0.6.0"), label
+
+
+@pytest.mark.slow
+def test_lost_computed_fields_are_left_out(results):
+    for label, (make, payload) in typed_programs.RECOMPUTED.items():
+        assert set(results[label].values()) == {payload}, label
+        assert encode(*typed_programs.sample(make)).decode() == payload, label
 
 
 @pytest.mark.slow
@@ -52,8 +62,10 @@ def test_corrupted_values_are_rejected(results):
 
 @pytest.mark.parametrize(("alias", "name"), [(None, "derived_value"), (str.upper, "DERIVED_VALUE")])
 def test_error_names_the_computed_field(alias, name):
+    endless = typed_programs.computing(float, math.inf, alias_generator=alias)
     with pytest.raises(ConfigError, match=f"field {name} would lose its content"):
-        encode(typed_programs.computing(float, math.inf, alias_generator=alias)())
+        # Its type could compute it again, but an untyped field arrives as a dict.
+        encode((endless(), endless()), tuple[endless, Any])
 
 
 def test_field_of_a_named_tuple_is_enforced_in_a_model():

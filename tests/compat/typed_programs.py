@@ -247,6 +247,14 @@ class Ratio:
         return math.nan
 
 
+class Session(BaseModel):
+    password: str = Field("", exclude=True)
+
+    @pydantic.computed_field
+    def token(self) -> SecretStr:
+        return SecretStr(self.password)
+
+
 Endless = computing(float, math.inf, frozen=True)
 Extensible = model(int, extra="allow")
 NullAsInfinity = Annotated[float, pydantic.BeforeValidator(lambda data: data or math.inf)]
@@ -370,6 +378,26 @@ CORRECTED_IN_0_4_0 = {
     "computed field, forbid",
     "computed infinity, forbid",
 }
+# Their types compute the lost field again. 0.6.0 rejected these, and earlier releases sent a mask
+# or null. Each has the payload that is sent now.
+RECOMPUTED = {
+    "computed secret": (lambda: computing(SecretStr, SecretStr("a"))(), '{"note":null}'),
+    "computed model with a secret": (
+        lambda: computing(list[Login], [Login(value="a")])(),
+        '{"note":null}',
+    ),
+    "computed infinity": (Endless, '{"note":null}'),
+    "computed infinity in a list": (lambda: ([Endless()], list[Endless]), '[{"note":null}]'),
+    "computed infinity in a set": (
+        lambda: model(set[Endless])(value={Endless()}),
+        '{"value":[{"note":null}]}',
+    ),
+    "computed NaN in a dataclass": (lambda: model(Ratio)(value=Ratio()), '{"value":{}}'),
+    "computed colliding keys": (
+        lambda: computing(dict[int | str, int], {1: 1, "1": 2})(),
+        '{"note":null}',
+    ),
+}
 CORRUPTED = {
     "secret": lambda: lossy(SecretStr)(value="a"),
     "secret in a model serializer": lambda: Enveloped(value=SecretStr("a")),
@@ -401,15 +429,9 @@ CORRUPTED = {
     "infinity in an extra key": lambda: ({"cents": 1, "limit": math.inf}, DictQuote),
     "infinity for an int": lambda: (math.inf, int),
     "infinities for an int": lambda: ([math.inf], int),
-    "computed secret": lambda: computing(SecretStr, SecretStr("a"))(),
-    "computed model with a secret": lambda: computing(list[Login], [Login(value="a")])(),
-    "computed infinity": Endless,
-    "computed infinity in a list": lambda: ([Endless()], list[Endless]),
-    "computed infinity in a set": lambda: model(set[Endless])(value={Endless()}),
     "computed infinity in an untyped field": lambda: model(Any)(value={"a": Endless()}),
     "computed infinity in an extra": lambda: Extensible(value=1, more=Endless()),
-    "computed NaN in a dataclass": lambda: model(Ratio)(value=Ratio()),
-    "computed colliding keys": lambda: computing(dict[int | str, int], {1: 1, "1": 2})(),
+    "computed secret from an excluded field": lambda: Session(password="a"),
     "colliding keys": lambda: record(dict[int, int])({1: 1, "1": 2}),
     "other class of a union": lambda: lossy(Cat | Dog)(value=Dog(value="a")),
     "other class in a set": lambda: model(set[Cat | Dog])(value={Dog(value="a")}),
@@ -452,7 +474,8 @@ async def results_of(node, name, make):
 
 async def main():
     results = {}
-    for label, make in (INTENDED | CORRUPTED).items():
+    recomputed = {label: make for label, (make, _) in RECOMPUTED.items()}
+    for label, make in (INTENDED | recomputed | CORRUPTED).items():
         async with cluster(1) as net:
             results[label] = await results_of(net[0], "sample", make)
     return results

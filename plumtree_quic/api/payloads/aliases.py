@@ -7,12 +7,19 @@ from plumtree_quic.api.payloads.round_trip import children
 from plumtree_quic.api.payloads.type_hints import is_root_model, pydantic_fields
 
 
-def dump_as_input(adapter: Any, value: object, *, keep_output: bool = False) -> bytes:
+def dump_as_input(
+    adapter: Any, value: object, *, keep_output: bool = False, exclude: object = None
+) -> bytes:
     """Return JSON with the names that validation reads, and optionally the usual ones too."""
     from pydantic_core import to_json
 
     data = adapter.dump_python(
-        value, mode="json", by_alias=True, round_trip=not keep_output, warnings=False
+        value,
+        mode="json",
+        by_alias=True,
+        round_trip=not keep_output,
+        exclude=exclude,
+        warnings=False,
     )
     return to_json(_use_validation_aliases(value, data, keep_output))
 

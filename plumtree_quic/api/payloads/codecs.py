@@ -5,9 +5,10 @@ from the field names that the type declares, and raises them outside `except`, s
 error is not attached.
 """
 
+import contextlib
 import functools
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 import attrs
@@ -16,8 +17,9 @@ from plumtree_quic import structs
 from plumtree_quic.api.payloads.corruption import lost_in_json, misread
 from plumtree_quic.api.payloads.iterators import buffered, holds_iterator
 from plumtree_quic.api.payloads.json_formats import JsonFormat, format_for
+from plumtree_quic.api.payloads.omission import Omission
 from plumtree_quic.api.payloads.positions import Position
-from plumtree_quic.api.payloads.round_trip import Comparison, children
+from plumtree_quic.api.payloads.round_trip import Comparison, FieldPath, children
 from plumtree_quic.api.payloads.serializers import serializers_in
 from plumtree_quic.api.payloads.type_hints import UNTYPED_CONTAINERS
 from plumtree_quic.errors import ConfigError, InvalidPayload
@@ -83,9 +85,8 @@ class Codec:
             if not attempt.problem and self._is_same(value, attempt.received, is_strict=True):
                 return payload
             if not attempt.problem and self._is_same(value, attempt.received):
-                if dump is not self._format.dumps[-1]:
-                    self._check_intact(value, payload, attempt, is_restored=True)
-                return payload
+                is_last = dump is self._format.dumps[-1]
+                return payload if is_last else self._omit_lost_fields(value, attempt, dump)
             attempts.append(attempt)
         if not attempts:
             raise ConfigError(self._explain(value, problem))
@@ -95,7 +96,8 @@ class Codec:
             raise (if_invalid if last.is_invalid else ConfigError)(
                 self._explain(value, last.problem)
             )
-        self._check_intact(value, attempts[0].payload, chosen, is_restored=False)
+        if problem := self._find_corruption(value, attempts[0].payload, chosen, is_restored=False):
+            raise ConfigError(self._explain(value, problem))
         return chosen.payload
 
     def decode(self, payload: bytes) -> Any:
@@ -142,24 +144,44 @@ class Codec:
         second = others[0] if others else first
         return first if second.problem or self._is_same(second.received, first.received) else second
 
-    def _check_intact(
-        self, value: object, payload: bytes, chosen: _Attempt, *, is_restored: bool
-    ) -> None:
-        if problem := self._find_corruption(value, payload, chosen, is_restored=is_restored):
-            raise ConfigError(self._explain(value, problem))
+    def _omit_lost_fields(self, value: object, full: _Attempt, dump: Callable[..., bytes]) -> bytes:
+        """Return the JSON of a restored value, without the computed fields that it would corrupt.
+
+        Raises ConfigError unless the decoded value computes the same results for them.
+        """
+        problem = self._find_corruption(value, full.payload, full, is_restored=True)
+        if not problem:
+            return full.payload
+        with contextlib.suppress(Exception):  # from the type's own code, or a path that it made up
+            omission = Omission()
+            for path in self._lost(value, full.payload, is_restored=True):
+                omission.add(value, path)
+            payload = dump(value, exclude=omission.exclude)
+            # A serializer can ignore `exclude`.
+            lost = self._lost(value, payload, is_restored=True, exclude=omission.exclude)
+            comparison = attrs.evolve(self._format.comparison, recomputed=omission.fields)
+            difference = comparison.difference(value, self.decode(payload), self._root)
+            if difference is None and not list(lost):
+                return payload
+        raise ConfigError(self._explain(value, problem))
+
+    def _lost(
+        self, value: object, payload: bytes, *, is_restored: bool, **dump_options: object
+    ) -> Iterator[FieldPath]:
+        try:
+            builtins = self._format.to_builtins(value, **dump_options)
+            if self._format.has_iterable and not holds_iterator(value):
+                builtins = buffered(builtins)  # pydantic converts the items of an iterator lazily
+        except Exception:  # for example, pydantic cannot put the dicts of models in a set
+            builtins = value
+        return lost_in_json(value, self._kind, builtins, payload, is_restored=is_restored)
 
     def _find_corruption(
         self, value: object, payload: bytes, chosen: _Attempt, *, is_restored: bool
     ) -> str:
         """Return what would be corrupted, or "". `payload` has the keys that the library writes."""
         try:
-            builtins = self._format.to_builtins(value)
-            if self._format.has_iterable and not holds_iterator(value):
-                builtins = buffered(builtins)  # pydantic converts the items of an iterator lazily
-        except Exception:  # for example, pydantic cannot put the dicts of models in a set
-            builtins = value
-        try:
-            for path in lost_in_json(value, self._kind, builtins, payload, is_restored=is_restored):
+            for path in self._lost(value, payload, is_restored=is_restored):
                 return (
                     f"{self._field(path) or 'the value'} would lose its content. A secret needs a "
                     "serializer, JSON has no infinity or NaN, and keys must differ as strings"

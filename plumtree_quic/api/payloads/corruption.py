@@ -50,10 +50,12 @@ def _lost(sent: Any, data: Any, path: FieldPath) -> Iterator[FieldPath]:
     if isinstance(sent, enum.Enum):
         sent = sent.value
     if is_record(type(sent)) and isinstance(data, dict | list):
+        cls: type = type(sent)
         sent = {
             key: getattr(sent, name, None)
-            for key, name in _names_by_key(type(sent)).items()
-            if isinstance(data, list) or key in data
+            for key, name in names_by_key(cls).items()
+            if (isinstance(data, list) or key in data)
+            and (name not in computed_fields(cls) or _has_key(data, key))
         }
     if isinstance(sent, Mapping):
         yield from _lost_in_mapping(sent, data, path)
@@ -68,7 +70,7 @@ def _lost(sent: Any, data: Any, path: FieldPath) -> Iterator[FieldPath]:
         yield path
 
 
-def _names_by_key(cls: type) -> dict[str, str]:
+def names_by_key(cls: type) -> dict[str, str]:
     """Return the name of each field that is sent, computed or not, by its name in JSON."""
     computed = {info.alias or name: name for name, info in computed_fields(cls).items()}
     return {field.key: field.name for field in serialized_fields(cls)} | computed
@@ -96,6 +98,12 @@ def _placeholders_of(value: Any) -> tuple[object, ...]:
     return (SECRET_MASK,) if isinstance(value, Iterator) else ()  # its items are gone by now
 
 
+def _has_key(data: Any, key: str) -> bool:
+    if isinstance(data, dict):
+        return key in data or _has_key(list(data.values()), key)
+    return isinstance(data, list) and any(_has_key(item, key) for item in data)
+
+
 def _leaves(data: Any) -> Iterator[object]:
     if isinstance(data, dict | list):
         for item in data.values() if isinstance(data, dict) else data:
@@ -119,7 +127,7 @@ def _is_requested(value: Any, kind: Any, path: FieldPath, *, is_restored: bool) 
                 value = value.root
                 cls = type(value)
             if is_record(cls):
-                name = _names_by_key(cls)[str(key)]
+                name = names_by_key(cls)[str(key)]
                 is_restored = is_restored and name not in computed_fields(cls)
                 serializers = serializers_of(cls)[name]
                 config = getattr(cls, "model_config", {})

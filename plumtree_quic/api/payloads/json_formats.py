@@ -62,6 +62,7 @@ class JsonFormat:
 
     Attributes:
         dumps: the ways to encode a value, in order of preference. The last omits computed fields.
+            The others take pydantic's `exclude`, and if there are any, so does `to_builtins`.
         to_builtins: applies the serializers and exclusions, but keeps what JSON cannot hold.
         uses_base64: whether bytes are written as base64 unless the type says otherwise.
         has_iterable: whether the type declares an `Iterable`, whose value is an iterator.
@@ -69,9 +70,9 @@ class JsonFormat:
         field_names: the names that the type declares, which are safe to show in an error.
     """
 
-    dumps: tuple[Callable[[Any], bytes], ...]
+    dumps: tuple[Callable[..., bytes], ...]
     comparison: Comparison
-    to_builtins: Callable[[Any], Any] = lambda value: value
+    to_builtins: Callable[..., Any] = lambda value: value
     uses_base64: bool = True
     has_iterable: bool = False
     steps: tuple[LoadStep, ...]

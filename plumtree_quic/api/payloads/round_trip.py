@@ -7,7 +7,7 @@ are never serialized, and a class may define it in any way, or not at all.
 import collections
 import datetime
 import functools
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -61,12 +61,14 @@ class Comparison:
             a change of type can mean that it chose the wrong member.
         stops_at_computed: whether a record with computed fields counts as a difference. Decoding
             ignores those fields, so it cannot show whether they were sent intact.
+        recomputed: the class and name of the computed fields that must be equal on both sides.
     """
 
     dump: Callable[[Any], bytes]
     sends_subclass_fields: bool = True
     guesses_unions: bool = False
     stops_at_computed: bool = False
+    recomputed: Collection[tuple[type, str]] = ()
 
     def difference(self, sent: Any, received: Any, position: Position) -> FieldPath | None:
         """Return the path of the first difference, or None."""
@@ -75,6 +77,9 @@ class Comparison:
             return None
         if self.stops_at_computed and computed_fields(sent.__class__):
             return ()
+        for owner, name in self.recomputed:
+            if type(sent) is owner and not self._is_recomputed(sent, received, name):
+                return (name,)
         if is_root_model(sent) and not is_record(cls) and self._may_convert(position):
             return self.difference(sent.root, received, position)
         if isinstance(received, Iterator):
@@ -90,6 +95,13 @@ class Comparison:
         if _is_equal(sent, received):
             return None
         return None if self._may_convert(position) and self._is_converted(sent, received) else ()
+
+    def _is_recomputed(self, sent: Any, received: Any, name: str) -> bool:
+        value = getattr(sent, name)
+        copy = getattr(received, name, _MISSING)
+        # Compare in both directions, because one alone allows for a conversion to JSON.
+        pairs = ((value, copy), (copy, value))
+        return all(self.difference(one, other, _UNTYPED) is None for one, other in pairs)
 
     def _may_convert(self, position: Position) -> bool:
         return position.is_untyped or not (self.guesses_unions and len(position.members) > 1)
