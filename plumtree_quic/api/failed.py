@@ -2,9 +2,11 @@
 
 import attrs
 
+from plumtree_quic.frozen import unpickle_with_defaults
 from plumtree_quic.ids import MessageId
 
 
+@unpickle_with_defaults
 @attrs.frozen
 class FailedMessage:
     """A job that stays in its publisher's outbox until it is retried or discarded.

@@ -24,6 +24,7 @@ from plumtree_quic.config.sources import (
     read_all,
 )
 from plumtree_quic.errors import ConfigError, quote, redact
+from plumtree_quic.frozen import unpickle_with_defaults
 
 
 @attrs.frozen
@@ -42,6 +43,7 @@ class Setting:
     is_secret: bool = False
 
 
+@unpickle_with_defaults
 @attrs.frozen
 class Settings:
     """All of a node's settings, and the source of each.
