@@ -14,7 +14,14 @@ from tests.rigs.marks import sweep
 
 HERE = Path(__file__).parent
 # The version of aioquic for each release. scripts/venv installs them in RELEASED_LIBRARIES.
-AIOQUIC = {"0.1.0": "1.7.2", "0.2.0": "1.7.2", "0.3.0": "1.9.3", "0.4.0": "1.9.3", "0.5.0": "1.9.3"}
+AIOQUIC = {
+    "0.1.0": "1.7.2",
+    "0.2.0": "1.7.2",
+    "0.3.0": "1.9.3",
+    "0.4.0": "1.9.3",
+    "0.5.0": "1.9.3",
+    "0.6.0": "1.9.3",
+}
 RELEASES = tuple(AIOQUIC)
 RELEASED_LIBRARIES = Path(sys.prefix) / "compat"
 # The only environment variables that the subprocesses inherit.

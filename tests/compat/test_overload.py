@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from plumtree_quic.node.rpc import shedding
-from tests.compat.conftest import HERE, between, since
+from tests.compat.conftest import HERE, since
 from tests.rigs.clients import serving_a_stuck_handler
 from tests.rigs.site import Site
 from tests.rigs.waiting import until
@@ -47,8 +47,15 @@ with Client(".") as client:
 """
 
 
-@between("0.4.0", "0.4.0")
-@pytest.mark.parametrize("program", ["stalled_database", "timeout_in_a_queue"])
+@pytest.mark.parametrize(
+    ("release", "program"),
+    [
+        ("0.4.0", "stalled_database"),
+        ("0.4.0", "timeout_in_a_queue"),
+        ("0.5.0", "retry_when_busy"),
+    ],
+    indirect=["release"],
+)
 def test_program_that_worked_on_the_release_still_works(program, released, current, tmp_path):
     command = [sys.executable, HERE / "overload_programs.py", program]
     for environ in (released, current):
@@ -56,18 +63,22 @@ def test_program_that_worked_on_the_release_still_works(program, released, curre
 
 
 @since("0.4.0")
-async def test_released_client_sees_a_shed_request_as_a_timeout(released, pki, tmp_path):
+async def test_released_client_sees_a_shed_request_as_a_timeout(release, released, pki, tmp_path):
     command = [sys.executable, "-c", OLD_CLIENT]
     async with serving_a_stuck_handler(pki, tmp_path):
         said = await asyncio.to_thread(subprocess.check_output, command, env=released, cwd=tmp_path)
-    assert said == b"TimedOut TimedOut\n"
+    error = "TimedOut" if release in ("0.4.0", "0.5.0") else "QueueTimeout"
+    assert said.decode().split() == [error, error]
 
 
-@since("0.2.0", ci=["0.2.0", "0.4.0"])
+@since("0.2.0", ci=["0.2.0", "0.4.0", "0.5.0"])
 async def test_released_node_gets_the_error_of_its_version(
     release, released, tmp_path, monkeypatch
 ):
-    timeout, error = ("10", b"HandlerBusy\n") if release == "0.5.0" else ("2", b"TimedOut\n")
+    if release in ("0.2.0", "0.3.0", "0.4.0"):
+        timeout, error = "2", b"TimedOut\n"
+    else:
+        timeout, error = "10", b"HandlerBusy\n" if release == "0.5.0" else b"QueueTimeout\n"
     monkeypatch.setattr(shedding, "MARGIN_SHARE", 0.9)  # shed long before the deadline
     site = Site(tmp_path, "new", "old")
     finish = asyncio.Event()
