@@ -351,7 +351,7 @@ class TimedOut(PlumtreeError, TimeoutError):
 
 
 class QueueTimeout(HandlerBusy, TimedOut):
-    """The request ran out of time in the handler's queue. It never ran, so it is safe to retry."""
+    """The request waited too long in the handler's queue. It never ran, so it is safe to retry."""
 
 
 class ReplyLost(TimedOut):

@@ -41,6 +41,7 @@ def encode(value: object, kind: object = None) -> bytes:
     - an instance of one class in a union that would arrive as another class;
     - `bytes` in a `str` field, or the reverse, which base64 would garble.
 
+    A computed field is left out instead, if the decoded value computes the same result.
     Untyped containers, such as a `dict` without `kind`, are not checked.
 
     Raises:
