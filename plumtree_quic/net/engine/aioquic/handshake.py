@@ -63,9 +63,11 @@ class Handshake(AioquicEngine):
             self._flights_sent += 1
             self._flight_sent_at = now
             if probe := self._make_probe():
-                # After the datagram that opens the connection, and before the one that completes
-                # the flight. A ClientHello has two datagrams.
-                datagrams.insert(-1, (probe, datagrams[-1][1]))
+                # It must arrive before the peer acts on the flight, but after the first of the
+                # ClientHello's two datagrams, which opens the connection.
+                is_client_hello = self._is_client and not self._handshake_complete
+                index = 1 if is_client_hello and len(datagrams) > 1 else 0
+                datagrams.insert(index, (probe, datagrams[0][1]))
         return datagrams
 
     def _make_probe(self) -> bytes:
@@ -76,8 +78,13 @@ class Handshake(AioquicEngine):
         header packet, so peers that know no probes discard it as undecryptable.
         """
         size = self._settings.probe_bytes or self._peer_probe_bytes
-        # Before the Retry, the server keeps no state.
-        is_due = self._retry_count if self._is_client else not self._handshake_complete
+        if self._is_client:
+            # Before the Retry, the server keeps no state.
+            is_due = self._retry_count and (self._peer_probe_bytes or not self._handshake_complete)
+        else:
+            # In a client of 0.6.0, a probe after its handshake can shrink the packets for good.
+            is_first = self._flights_sent == 1
+            is_due = not self._handshake_complete and (self._peer_probe_bytes or is_first)
         if size <= PADDED_INITIAL_BYTES or not is_due:
             return b""
         header = bytes([_FIXED_BIT]) + self._peer_cid.cid
