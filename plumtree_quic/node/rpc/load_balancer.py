@@ -180,8 +180,13 @@ class Balancer:
         return MemberLoad(member, self._handlers.setdefault(handler, HandlerLoad(handler)))
 
     def faster_than(self, limit_s: float, members: Sequence[NodeId], handler: str) -> list[NodeId]:
-        """Return the members whose latency is below the limit, or unknown."""
-        return [each for each in members if self.load_of(each, handler).latency_s < limit_s]
+        """Return the members whose latency, or else the handler's last one, is below the limit."""
+        loads = (self.load_of(each, handler) for each in members)
+        return [
+            load.member
+            for load in loads
+            if (load.latency_s or load.handler.last_latency_s) < limit_s
+        ]
 
     def choose(self, members: Sequence[NodeId], handler: str, now: float) -> MemberLoad:
         """Return the statistics of the member that should get the next request."""

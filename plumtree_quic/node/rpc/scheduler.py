@@ -149,7 +149,7 @@ class Scheduler:
         yield from sorted(at_risk, key=lambda incoming: incoming.deadline, reverse=True)
 
     def _is_too_late(self, incoming: IncomingRequest) -> bool:
-        """Return whether a queued request cannot finish in time, and its caller knows SHED."""
+        """Return whether a queued request cannot finish in time, and its caller supports SHED."""
         left_s = incoming.deadline - self._transport.loop.time()
         if not incoming.handler.history.is_too_late(left_s, incoming.timeout_s):
             return False

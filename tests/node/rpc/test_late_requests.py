@@ -93,6 +93,21 @@ def test_request_starts_unless_the_evidence_is_clear(history, timeout):
     run(test)
 
 
+def test_shed_request_does_not_start_on_a_new_replica():
+    async def main():
+        async with cluster(3) as (caller, server, newcomer):
+            service = Service((caller, server), concurrency=1)
+            for _ in range(3):
+                await service.ask(6)
+            outcome = asyncio.create_task(service.ask_behind(6, 6))
+            await asyncio.sleep(4.5)
+            newcomer.handler("work", service.work)
+            assert await outcome == "QueueTimeout"
+            assert service.started == 4
+
+    run_in_virtual_time(main(), seed=1)
+
+
 def test_failed_and_canceled_calls_do_not_count_as_quick():
     async def test(service):
         await service.warm_up(6, 6, 6)
