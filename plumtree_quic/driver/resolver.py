@@ -27,7 +27,7 @@ SLOW_S = 4.0
 SLOW_LOG_INTERVAL_S = 60.0
 # Maximum concurrent lookups. A limit is needed because peers can supply any number of names.
 MAX_THREADS = 32
-# A name can have many addresses, as a Kubernetes headless service does. No DNS response has more.
+# A name can have many addresses, like a Kubernetes headless service. This many fill a DNS response.
 MAX_ADDRESSES_PER_NAME = 4_096
 
 LookupResult = list[Address] | LinkError

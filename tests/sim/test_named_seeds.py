@@ -3,7 +3,7 @@
 import pytest
 
 from plumtree_quic import PlumtreeConfig
-from plumtree_quic.driver.dialer import MAX_DIALS_PER_NAME
+from plumtree_quic.driver.dialer import MAX_DIALS_PER_NAME, NEAREST_ADDRESSES
 from plumtree_quic.proto.membership.seeds import LOST_SEARCH_S, MAX_JOINED_BACKOFF_S
 from plumtree_quic.sim.cluster import Cluster
 
@@ -116,6 +116,8 @@ def test_seed_is_found_although_another_answers_at_its_second_address(stop, down
     cluster.run(down_s)
     cluster.locations["a6"] = cluster.start("a")
     assert cluster.run(BACK_S, cluster.views_agree)
+    cluster.run(BACK_S)
+    assert count_lookups(cluster, 100.0) == 0  # the search has ended
 
 
 def record_dials(cluster):
@@ -135,7 +137,8 @@ def test_name_reaches_a_node_at_any_position_with_a_bounded_number_of_dials(posi
     cluster.start("newcomer", "seed")
     cluster.run(0.01)
     assert len(set(dialed)) == len(dialed) == MAX_DIALS_PER_NAME
-    assert cluster.run(MAX_JOINED_BACKOFF_S, cluster.views_agree)
+    is_near = position < NEAREST_ADDRESSES
+    assert cluster.run(2.0 if is_near else MAX_JOINED_BACKOFF_S, cluster.views_agree)
 
 
 @pytest.mark.slow
