@@ -63,7 +63,7 @@ from plumtree_quic.node import Node
 from plumtree_quic.node.expiry import ca_expiries, crl_expiries
 from plumtree_quic.node.instance import bind_first_free, is_address_in_use
 from plumtree_quic.node.state_dir import ClusterId, missing_parents, read_epoch
-from plumtree_quic.node.state_dir_owner import check_owner
+from plumtree_quic.node.state_dir_cluster import check_cluster
 from plumtree_quic.node.state_dir_permissions import writable_by_others
 from plumtree_quic.security.audit import AuditLog
 from plumtree_quic.security.pki.ca_versions import last_version
@@ -133,7 +133,7 @@ def run_checks(settings: Settings, timeout_s: float = 5.0) -> Iterator[Finding]:
     yield from check_socket_buffers()
     yield from _check_state_dir(settings, is_running=is_running)
     if credentials is not None:
-        yield from _check_state_dir_owner(settings.node, credentials)
+        yield from _check_state_dir_cluster(settings.node, credentials)
     yield from _check_store(settings)
     if settings.node.socket_group:
         yield _check_socket_groups(settings)
@@ -406,13 +406,13 @@ def _check_state_dir(settings: Settings, *, is_running: bool) -> Iterator[Findin
     yield Finding("state_dir", Severity.WARNING, message, fix)
 
 
-def _check_state_dir_owner(node: NodeSettings, credentials: Credentials) -> Iterator[Finding]:
+def _check_state_dir_cluster(node: NodeSettings, credentials: Credentials) -> Iterator[Finding]:
     if node.state_dir is None:
         return
     root = Path(node.state_dir)
     for directory in [root] if node.instance is None else instance_directories(root):
         try:
-            check_owner(directory, ClusterId(credentials.trust_domain, credentials.cluster))
+            check_cluster(directory, ClusterId(credentials.trust_domain, credentials.cluster))
         except ConfigError as error:
             yield _failure_from_error("state_dir", error)
 

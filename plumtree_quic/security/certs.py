@@ -391,7 +391,7 @@ class DevCa:
         crl_directory = path.resolve().parent if os.path.isfile(path) else self.directory
         with self._locked(), locked(crl_directory):
             crl = self._read_crl()
-            for name in dict.fromkeys(map(self._resolve_name, names)):
+            for name in dict.fromkeys(map(self._normalize_name, names)):
                 found, warning = self._serials_to_revoke(name)
                 serials.update(found)
                 if warning:
@@ -412,7 +412,7 @@ class DevCa:
         It may not if a release before 0.6.0 has used the CA, or ``ca.index`` was lost. Raises
         ConfigError if the name is invalid, and CredentialsError if that file is unusable.
         """
-        name = self._resolve_name(name)
+        name = self._normalize_name(name)
         with self._locked():
             return self._read_index(name).is_complete
 
@@ -483,7 +483,7 @@ class DevCa:
                 index.add_existing(self._read_certificate(name))
         return index
 
-    def _resolve_name(self, name: str) -> str:
+    def _normalize_name(self, name: str) -> str:
         """Validate a name or path. Return a name if it can have a NAME.crt, and else the path."""
         if not name.startswith("/"):
             check_name(name)
@@ -496,7 +496,7 @@ class DevCa:
         return short_name(name)
 
     def _serials_to_revoke(self, name: str) -> tuple[list[int], str]:
-        """Return the serial numbers of a resolved name, and a warning or ""."""
+        """Return the serial numbers of a normalized name, and a warning or ""."""
         # A node with a slow clock still accepts a certificate that has just expired.
         serials = CaIndex.read(self.directory, self.cert).unexpired(name, _now() - _BACKDATE)
         if name.startswith("/"):
@@ -520,8 +520,8 @@ class DevCa:
                 "from the node's copy"
             )
         return serials, (
-            f"{problem}; the recorded certificates of {name} are revoked, but that file's own may "
-            f"be missing from the CRL: restore it from the node's copy, and revoke {name} again"
+            f"{problem}; the recorded certificates of {name} are revoked, but the one in that file "
+            f"may not be: restore the file from the node's copy, and revoke {name} again"
         )
 
     def _is_from_another_ca(self, path: Path, own_serials: list[int]) -> bool:

@@ -217,10 +217,10 @@ def test_unreadable_certificate_does_not_block_revocation(capsys, caplog, damage
     (warning,) = capsys.readouterr().err.splitlines()
     assert warning.startswith("warning: ")
     assert "a.crt" in warning
-    assert "that file's own may be missing" in warning
+    assert "the one in that file may not be" in warning
     assert caplog.text == ""
     assert DevCa.open(OUT).revoke("a") == OUT.absolute() / "ca.crl"
-    assert "that file's own may be missing" in caplog.text
+    assert "the one in that file may not be" in caplog.text
 
 
 @pytest.mark.parametrize("fault", ["unrecorded", "foreign"])

@@ -11,8 +11,9 @@ from tests.rigs.pki import Pki
 async def test_peers_file_names_the_cluster_and_without_it_any_is_accepted(release, tmp_path):
     state = copy_state(f"stored-{release}", tmp_path)
     node = Node(quic(Pki("dev"), cluster="production"), listen="127.0.0.1:0", state_dir=state)
-    with pytest.raises(ConfigError, match="of cluster 'default' of trust domain 'dev'"):
+    with pytest.raises(ConfigError, match="of cluster 'default' of trust domain 'dev'") as raised:
         await node.start()
+    assert f"already run in this cluster, delete only {state / 'peers'}" in str(raised.value)
     (state / "peers").unlink()
     async with node:
         assert "production" in (state / "cluster-id").read_text()

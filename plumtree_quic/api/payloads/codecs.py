@@ -152,7 +152,7 @@ class Codec:
         problem = self._find_corruption(value, full.payload, full, is_restored=True)
         if not problem:
             return full.payload
-        with contextlib.suppress(Exception):  # from the type's own code, or a path that it made up
+        with contextlib.suppress(Exception):  # a custom serializer can raise or rename fields
             omission = Omission()
             for path in self._lost(value, full.payload, is_restored=True):
                 omission.add(value, path)

@@ -281,14 +281,16 @@ def _file_warnings(file: CrlFile, cas: Sequence[x509.Certificate]) -> Iterator[s
 def _describe_loss(old: Crl, replacements: Sequence[Crl]) -> str:
     """Return the warning for a CRL that disappeared, or was rolled back to `replacements`."""
     dropped = sorted(old.serials.difference(*(crl.serials for crl in replacements)))
-    if dropped and any(_is_rollback(crl, old) for crl in replacements):
+    if dropped and replacements:
         serials = ", ".join(f"{serial:x}" for serial in dropped[:_MAX_SERIALS_SHOWN])
         if len(dropped) > _MAX_SERIALS_SHOWN:
             serials += f" and {len(dropped) - _MAX_SERIALS_SHOWN:,} more"
+        is_by_number = any(_is_rollback(crl, old) for crl in replacements)
+        successor = f"a CRL number above {old.number}" if is_by_number else "a later CRL"
         return (
             f"{old.source}: was rolled back, and no longer lists serial {serials}; restore it, or "
             "if the CA was restored or copied, revoke again at once (the dropped revocations apply "
-            f"only until a restart or a CRL number above {old.number})"
+            f"only until a restart or {successor})"
         )
     problem = "was rolled back" if replacements else "a CRL has disappeared"
     return f"{old.source}: {problem}; restore it (its revocations apply until a restart)"

@@ -709,6 +709,16 @@ def test_dropping_a_serial_without_a_higher_number_is_a_rollback(pki, old, new, 
     assert "revoke again at once" in problem
 
 
+def test_putting_the_good_crl_back_names_what_the_restored_ca_has_revoked(pki):
+    a, b = (pki.node(name).cert for name in "ab")
+    good = numbered(pki, 4, a, age=2)
+    revocation = reloaded(pki, good, numbered(pki, 2, b, age=1), good)
+    assert statuses(revocation, a, b) == ["revoked", "revoked"]
+    (problem,) = revocation.unusable
+    assert f"no longer lists serial {b.serial_number:x};" in problem
+    assert "until a restart or a later CRL" in problem
+
+
 @pytest.mark.parametrize(("old", "new"), [(3, 4), (0, 1), (None, None), (None, 0)])
 def test_later_crl_may_drop_a_serial_if_its_number_is_higher_or_there_was_none(pki, old, new):
     a = pki.node("a").cert

@@ -25,11 +25,12 @@ CLUSTER_FILE = "cluster-id"
 MAX_CLUSTER_FILE_BYTES = 4 << 10
 
 
-def check_owner(directory: Path, cluster: ClusterId) -> None:
+def check_cluster(directory: Path, cluster: ClusterId) -> None:
     """Raise ConfigError if the directory may hold another cluster's data. This changes nothing."""
     path = directory / CLUSTER_FILE
+    has_cluster_file = os.path.lexists(path)
     try:
-        owner = _read(path) if os.path.lexists(path) else read_cluster_of_peers(directory)
+        owner = _read(path) if has_cluster_file else read_cluster_of_peers(directory)
     except OSError as error:
         if _has_data(directory):
             raise ConfigError(
@@ -40,15 +41,19 @@ def check_owner(directory: Path, cluster: ClusterId) -> None:
     if owner in (None, cluster) or not _has_data(directory):
         return
     prefix = shlex.quote(str(directory))
+    fix = "use another directory."
+    if not has_cluster_file:
+        # A node without peers does not update that file.
+        fix += f" If it has already run in this cluster, delete only {directory / PEERS_FILE}."
     raise ConfigError(
         f"state directory {directory} holds maps or messages of {owner}, but this node is in "
-        f"{cluster}; use another directory. To rename a cluster, first drain the outbox under the "
-        "old name, then stop the node and delete all but the maps: "
+        f"{cluster}; {fix} To rename a cluster, first drain the outbox under the old name, then "
+        "stop the node and delete these files, which keeps the maps: "
         f"rm -f {prefix}/{CLUSTER_FILE} {prefix}/{PEERS_FILE} {prefix}/{STORE_FILE}*"
     )
 
 
-def save_owner(state_dir: StateDir) -> None:
+def save_cluster(state_dir: StateDir) -> None:
     """Record the directory's cluster, unless it is on record already. Raises ConfigError."""
     path = state_dir.path / CLUSTER_FILE
     with contextlib.suppress(OSError):
