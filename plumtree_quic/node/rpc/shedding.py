@@ -12,6 +12,7 @@ or moved if even the quickest recent call took longer than it has left. Otherwis
 before its deadline. Either way, the caller learns that it never ran.
 """
 
+from array import array
 from collections import deque
 from math import inf
 
@@ -60,7 +61,7 @@ class CallHistory:
     """A handler's recent calls. `durations` are the seconds for which they held their slots."""
 
     durations: deque[float] = attrs.field(factory=lambda: deque(maxlen=SAMPLES))
-    _successful: deque[float] = attrs.field(factory=deque)
+    _successful: "array[float]" = attrs.field(factory=lambda: array("d"))
     _canceled_after_s: float = inf
     _canceled_at: float = 0.0
 
@@ -69,7 +70,7 @@ class CallHistory:
         self._successful.append(duration_s)
         # A stall delays the calls in all slots at once. They must not displace the quick ones.
         if len(self._successful) > SAMPLES + concurrency:
-            self._successful.popleft()
+            del self._successful[0]
 
     def is_too_late(self, left_s: float, timeout_s: float) -> bool:
         """Return whether a request has waited so long that the quickest call no longer fits."""
