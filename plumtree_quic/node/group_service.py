@@ -13,7 +13,7 @@ Both callers must keep to this order:
 6. `release` finishes before the state directory is unlocked.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -35,6 +35,7 @@ from plumtree_quic.node.siblings import Siblings
 from plumtree_quic.node.state import NodeState
 from plumtree_quic.node.state_dir import StateDir
 from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.observe.losses import Loss
 from plumtree_quic.store.contract import MessageStore, Recovered, StoredBundle
 from plumtree_quic.store.outbox import OutboxContents
 
@@ -191,6 +192,12 @@ class GroupService:
         self.discovery.on_members_changed()
         for group in self._groups:
             group.on_members_changed()
+
+    def on_losses(self, losses: Iterable[Loss]) -> None:
+        """Note the losses that have just been reported."""
+        keeper = self.discovery.keeper
+        if keeper is not None and any(each.reason == "kept_expired" for each in losses):
+            keeper.on_expiry_reported()
 
     def readiness(self) -> tuple[str, ...]:
         """Return why the groups are not ready."""

@@ -356,6 +356,13 @@ class Keeper:
             self._save()
         self._update_health()
 
+    def on_expiry_reported(self) -> None:
+        """Save the ledgers without their expired messages, or a restart would report them again."""
+        for group in self.directory.groups:
+            group.ledger.on_reported()
+        if self._store is not None and not self._store.failing:
+            self._save()
+
     def _update_health(self) -> None:
         may_relay = self._driver.policy.may_relay(self._local_id)
         self.health.update(time.monotonic(), has_published=self._has_published, may_relay=may_relay)
@@ -429,6 +436,8 @@ class Keeper:
     def save_and_report(self) -> None:
         """Save the ledgers, and report the messages that stop with this node."""
         self.holdings.flush()
+        for group in self.directory.groups:
+            group.ledger.on_reported()  # the last loss report follows, and has no rate limit
         self._save(is_last=True)
         self.holdings.close()
         is_durable = self._is_durable

@@ -47,6 +47,8 @@ class Ledger:
         versions: the ledgers of the same group with other topics. They share what is finished.
         declared: the declared group whose work its replicas may finish.
         touched: the messages that have left `pending` or joined `done`. The outbox clears it.
+        unreported: the expired messages whose report may still be held back by a rate limit. They
+            are saved as pending, so that they expire again if the keeper crashes before then.
         is_loaded: whether it includes the messages that were retained before it was opened.
         is_changed: whether it differs from its stored copy.
     """
@@ -62,6 +64,7 @@ class Ledger:
     versions: Sequence["Ledger"] = ()
     declared: "DeclaredGroup | None" = None
     touched: SeqSets[Process] = attrs.field(factory=SeqSets)
+    unreported: SeqSets[Process] = attrs.field(factory=SeqSets)
     is_loaded: bool = False
     is_changed: bool = True
     _saved: SavedLedger | None = None
@@ -169,9 +172,16 @@ class Ledger:
         for other in self.versions:
             if (pending := other.pending.get(stream)) is not None:
                 ranges = [part for each in ranges for part in pending.missing(*each)]
-        lost_count = size_of(self._undeclared(stream, ranges))
-        self.lost[reason] += lost_count
-        return lost_count
+        lost = self._undeclared(stream, ranges)
+        if reason == "expired":
+            self.unreported.add(stream, lost)
+        self.lost[reason] += size_of(lost)
+        return size_of(lost)
+
+    def on_reported(self) -> None:
+        """Note that the application has been told of all expired messages."""
+        self.is_changed |= bool(self.unreported)
+        self.unreported.clear()
 
     def disown(self, stream: Process, ranges: Sequence[Range]) -> None:
         """Remove messages that another instance has adopted. Call this before loading."""
@@ -272,8 +282,13 @@ class Ledger:
             for stream, seqs in self.pending.items()
             if holder is not None
         )
-        pending = self.pending.rows(MAX_RANGES)
-        unlisted_count = self.pending.size() - sum(size_of(ranges) for _, ranges in pending)
+        owed = self.pending
+        if self.unreported:
+            owed = SeqSets()
+            for sets in (self.pending, self.unreported):
+                owed.merge((stream, seqs.ranges()) for stream, seqs in sets.items())
+        pending = owed.rows(MAX_RANGES)
+        unlisted_count = owed.size() - sum(size_of(ranges) for _, ranges in pending)
         return SavedLedger(
             handler=self.handler,
             identity=self.identity,

@@ -4,11 +4,12 @@ import asyncio
 
 import pytest
 
-from plumtree_quic import MemoryStore
+from plumtree_quic import MemoryStore, PlumtreeConfig, StorageConfig
 from plumtree_quic.testing import cluster
 from tests.node.keepers.test_keepers import stop
 from tests.node.keepers.test_other_keepers import COUNT, OUTAGE_S, begin_outage, keeper_of
 from tests.rigs.durable import Shop, kept, key_of
+from tests.rigs.instances import Disk
 from tests.rigs.private import virtual
 from tests.rigs.workers import Worker
 
@@ -79,3 +80,29 @@ async def test_publisher_that_is_also_the_last_replica_reports_each_message_once
         assert kept(web).pending == COUNT
         await stop(web)
         assert +shop.losses == {"kept_abandoned": COUNT}
+
+
+@pytest.mark.parametrize("end", ["crash", "crash after the report", "shutdown"])
+@virtual
+async def test_expiry_that_the_rate_limit_holds_back_survives_a_restart(end):
+    config = PlumtreeConfig.lan(message_cache_ttl=10, storage=StorageConfig(work_retention=20))
+    options = {"store": Disk(retention_s=10), "config": config}
+    async with cluster(1) as net:
+        shop = Shop(net)
+        web = await shop.open(**options)
+        await shop.add(1)
+        await shop.stop()
+        await shop.publish(30, interval_s=0.5)
+        while web.stats()["kept_expired"] <= shop.losses["kept_expired"]:
+            assert kept(web).pending
+            await asyncio.sleep(1)
+        await asyncio.sleep(15 if end == "crash after the report" else 2)
+        if end == "shutdown":
+            await stop(web)
+        else:
+            net.crash(web)
+            is_reported = end == "crash after the report"
+            assert (shop.losses["kept_expired"] == 30) == is_reported
+        await shop.open(**options)
+        await asyncio.sleep(60)
+        assert +shop.losses == {"kept_expired": 30}
