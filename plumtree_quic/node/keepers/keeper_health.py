@@ -95,12 +95,13 @@ class KeeperHealth:
         problems = {}
         next_logs = {}
         for name in sorted(found):
-            pending = self._stats_of(name).pending
-            problems[name] = _with_count("; the group ".join(found[name]), pending)
+            stats = self._stats_of(name)
+            pending = stats.pending
+            problems[name] = _with_counts("; the group ".join(found[name]), stats)
             for problem in found[name]:
                 next_log = self._next_logs.get((name, problem), 0)
                 if pending >= next_log:
-                    text = _with_count(problem, pending)
+                    text = _with_counts(problem, stats)
                     logger.warning("group %r %s", name, text, extra={"event": "group.unserved"})
                     next_log = max(100, 10 * pending)
                 next_logs[name, problem] = next_log
@@ -216,7 +217,9 @@ class KeeperHealth:
         )
 
 
-def _with_count(problem: str, pending: int) -> str:
-    """Insert the number of pending messages between a problem and its advice."""
+def _with_counts(problem: str, stats: KeptGroupStats) -> str:
+    """Insert the numbers of failed and pending jobs between a problem and its advice."""
     cause, separator, advice = problem.partition("; ")
-    return f"{cause} ({pending:,} pending){separator}{advice}" if pending else problem
+    counts = {"failed": stats.failed, "pending": stats.pending}
+    text = ", ".join(f"{count:,} {kind}" for kind, count in counts.items() if count)
+    return f"{cause} ({text}){separator}{advice}" if text else problem

@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-from plumtree_quic import MemoryStore, PlumtreeConfig
+from plumtree_quic import GiveUp, MemoryStore, PlumtreeConfig
 from plumtree_quic.node.keepers.notices import Notices
 from plumtree_quic.testing import cluster
-from tests.rigs.durable import Shop, logged, problems, refusal
+from tests.rigs.durable import Shop, logged, number_of, problems, refusal
 from tests.rigs.private import virtual
 
 pytestmark = pytest.mark.slow
@@ -133,3 +133,23 @@ async def test_outage_warning_counts_the_jobs_and_repeats_only_as_they_multiply(
         assert "(101 pending)" in second
         assert "(106 pending)" in problems(web)
         assert "forget" not in first + problems(web)
+
+
+@virtual
+async def test_health_counts_failed_and_pending_jobs_separately():
+    async def fail_or_hang(_worker, message):
+        if number_of(message) < 6:
+            raise GiveUp
+        await asyncio.sleep(20)
+
+    async with cluster(1) as net:
+        shop = Shop(net)
+        shop.before_call = fail_or_hang
+        web = await shop.open()
+        web.keep_for("g", topics="orders", replicas="/node/billing")
+        await shop.add(1)
+        await shop.publish(6, interval_s=1)
+        await asyncio.sleep(2)
+        assert "has failed jobs (6 failed); retry" in problems(web)
+        await shop.publish(1, interval_s=3)
+        assert "has failed jobs (6 failed, 1 pending); retry" in problems(web)
