@@ -27,6 +27,7 @@ def status(node: Node) -> dict[str, Any]:
         "handlers": _format_calls(calls.handlers(node), "name"),
         "requests": _format_calls(calls.requests(node), "name"),
         "private_topics": list(application.policy().private_topics),
+        "loss_alarms": application.loss_alarms(),
         "groups": [attrs.asdict(group) for group in application.groups()],
         "kept_groups": [attrs.asdict(group) for group in application.kept_groups()],
         "maps": [attrs.asdict(each) for each in application.maps()],

@@ -233,7 +233,9 @@ def show_status(console: Console, response: dict[str, Any]) -> None:
     console.print(*status_header(response), *application_lines(response), sep="\n")
     if patterns := response.get("private_topics"):
         stats = response["stats"]
-        counts = f"keys held: {stats['topic_keys']}, undecryptable: {stats['sealed_unreadable']}"
+        # The counter includes messages that nobody needed. An older node sends nothing else.
+        unreadable = response.get("loss_alarms", stats)["sealed_unreadable"]
+        counts = f"keys held: {stats['topic_keys']}, undecryptable: {unreadable}"
         console.print(Text(f"private topics: {escape(', '.join(patterns))} ({counts})"))
     key_exchanges = Counter(
         entry["key_exchange"] for entry in response["peers"] if entry.get("key_exchange")

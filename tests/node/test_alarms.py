@@ -6,7 +6,9 @@ import random
 import pytest
 
 from plumtree_quic import AsyncClient, MemoryStore, SqliteStore, StorageConfig
+from plumtree_quic.admin import reports
 from plumtree_quic.admin.metrics import render
+from plumtree_quic.cli.status import show_status, stdout_console
 from plumtree_quic.messages.broadcast import Chunk, Digest, DigestEntry, Gossip, Graft, Repair
 from plumtree_quic.messages.direct import Direct
 from plumtree_quic.proto.effects import Missed
@@ -295,7 +297,7 @@ async def test_missing_key_alarms_only_for_a_consumer_of_the_topic(
 
 @pytest.mark.parametrize("kind", ["subscriber", "declared group", "undeclared group"])
 @virtual
-async def test_history_without_a_key_alarms_only_if_it_may_be_owed(tmp_path, kind):
+async def test_history_without_a_key_alarms_only_if_it_may_be_owed(tmp_path, capsys, kind):
     policy = tmp_path / "policy.toml"
     policy.write_text(policy_text(["reader"]))
     losses = Losses()
@@ -317,6 +319,13 @@ async def test_history_without_a_key_alarms_only_if_it_may_be_owed(tmp_path, kin
                 await asyncio.sleep(10)
             assert reader.stats()["sealed_unreadable"] == 1
             assert losses.counts["sealed_unreadable"] == (kind == "undeclared group")
+            status = reports.status(reader)
+            show_status(stdout_console(), status)
+            count = losses.counts["sealed_unreadable"]
+            assert f"undecryptable: {count})" in capsys.readouterr().out
+            del status["loss_alarms"]  # as an older node replies
+            show_status(stdout_console(), status)
+            assert "undecryptable: 1)" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(("subscribed", "is_lost"), [("other", False), (TOPIC, True)])
