@@ -159,7 +159,8 @@ class Feed(OrderedSubscription):
         bundle = stored.bundle
         chunks = self._chunks.pop(((bundle.origin, bundle.epoch), bundle.first), {}) if last else {}
         bundles = [chunks[index] for index in sorted(chunks)] or [stored]
-        parcel = None if self._history.skip(bundle) else self._make_parcel(bundles, messages, now)
+        is_skipped = self._history.skip(stored, now)
+        parcel = None if is_skipped else self._make_parcel(bundles, messages, now)
         parcels: list[Any] = [] if parcel is None else [parcel]
         if self._is_fifo:
             late_count = self.late

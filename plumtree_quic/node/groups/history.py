@@ -13,32 +13,26 @@ from plumtree_quic import wire
 from plumtree_quic.config.patterns import compile_patterns
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import WireError
-from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages.groups import Positions, Process
-from plumtree_quic.messages.signed import Bundle
+from plumtree_quic.ids import NodeId
+from plumtree_quic.messages.groups import Process
+from plumtree_quic.messages.signed import Bundle, Range
+from plumtree_quic.node.groups.skipped import SkippedJobs
 from plumtree_quic.node.pubsub.encryption import Matches
-from plumtree_quic.proto.groups.backlog import Backlog
-from plumtree_quic.proto.groups.barriers import BARRIER_TIMEOUT_S
 from plumtree_quic.security.cert_cache import CLOCK_SKEW_MS
+from plumtree_quic.store.contract import StoredBundle
 from plumtree_quic.wire.keepers import read_declarations
 
 
 @attrs.define(eq=False, repr=False)
 class History:
-    """For a replica that started at `started_ms`. `matches` tells the group's topics from others.
-
-    Attributes:
-        skipped: each publisher's last job that was left to the keepers, and that its new jobs must
-            not overtake.
-    """
+    """For a replica that started at `started_ms`. `matches` selects the group's topics."""
 
     _driver: Driver
     _group: str
     _matches: Matches
     _is_durable: bool
     _started_ms: int
-    skipped: dict[MemberKey, tuple[Process, int]] = attrs.field(factory=dict)
-    _returned_at: dict[MemberKey, float] = attrs.field(factory=dict)
+    _skipped: SkippedJobs
     _known: set[Process] = attrs.field(factory=set)
 
     def scan(self, now_ms: int) -> None:
@@ -69,27 +63,25 @@ class History:
             return False
         return self.is_declared(bundle)
 
-    def skip(self, bundle: Bundle) -> bool:
+    def skip(self, stored: StoredBundle, now: float) -> bool:
         """Return whether a bundle from gossip is left to the keepers, and note it if so."""
+        bundle = stored.bundle
         if not self.covers(bundle):
             return False
-        position = ((bundle.origin, bundle.epoch), bundle.last)
-        self.skipped[bundle.origin] = max(position, self.skipped.get(bundle.origin, position))
+        stream = (bundle.origin, bundle.epoch)
+        self._skipped.add(stored.origin, stream, bundle.last, self._jobs_in(bundle), now)
         return True
 
-    def barriers(self, backlog: Backlog, now: float) -> Positions:
-        """Stand in for a returning publisher's barriers, since its gossip can precede its call."""
-        positions = []
-        for origin, (stream, last) in list(self.skipped.items()):
-            publisher = self._driver.members.get(origin)
-            if publisher is None or not publisher.is_live:
-                continue
-            is_overdue = now > self._returned_at.setdefault(origin, now) + BARRIER_TIMEOUT_S
-            if is_overdue or backlog.has_received(stream, last):
-                del self.skipped[origin], self._returned_at[origin]
-            else:
-                positions.append((stream, last + 1))
-        return tuple(positions)
+    def _jobs_in(self, bundle: Bundle) -> list[Range]:
+        if bundle.is_chunk:
+            return [(bundle.chunk_range[0], bundle.chunk_range[0])]
+        if all(map(self._matches, bundle.topics)):
+            return [(bundle.first, bundle.last)]
+        try:
+            topics = enumerate(wire.topics_of(bundle), bundle.first)
+        except WireError:
+            return []  # its delivery reports this
+        return [(seq, seq) for seq, topic in topics if self._matches(topic)]
 
 
 @lru_cache(maxsize=256)

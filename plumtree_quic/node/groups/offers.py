@@ -15,6 +15,7 @@ from plumtree_quic.messages.groups import OUTBOX_PREFIX, Process
 from plumtree_quic.messages.keepers import INQUIRIES_SINCE_MINOR, KEEPERS_SINCE_MINOR, Offer, Shape
 from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.node.groups.parcels import Parcels
+from plumtree_quic.node.groups.results import Results
 from plumtree_quic.proto.groups.answers import FULL_SHARE, Answers, restrict
 from plumtree_quic.proto.groups.page_size import PAGE_BYTES
 from plumtree_quic.proto.groups.replica import Replica
@@ -65,6 +66,10 @@ class Offers:
     _named_seen_at: float = inf
     _lacks_named_keeper: bool = False
     _warned: set[NodeId] = attrs.field(factory=set)
+    results: Results = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self.results = Results(self._driver, self._name, self._replica, self._has_named_keeper)
 
     def on_offer(self, keeper: NodeId, payload: bytes) -> bytes | None:
         """Answer a keeper. Unless it is named, it speaks only for its own messages."""
@@ -104,6 +109,7 @@ class Offers:
             took_bundles=took_bundles,
             shape=self._shape_for(keeper, is_named=is_named) if offer.is_greeting else None,
         )
+        self.results.on_answered(offer)
         if bucket.level < bucket.burst / 2:
             answer = attrs.evolve(answer, room=0)  # a rejected call would make it start over
         self._wake()
@@ -201,6 +207,7 @@ class Offers:
                 del self._buckets[keeper]
         for key in [each for each in self._named if self._driver.members.get(each) is None]:
             del self._named[key]
+        self.results.check()
         if not self._replica.is_ready:
             return
         if has_named_keeper := self._has_named_keeper():
