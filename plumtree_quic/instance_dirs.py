@@ -2,10 +2,13 @@
 
 import os
 import re
+import shlex
 from pathlib import Path
 
 MARKER_FILE = "outbox"
 """Present while an instance may have work; see node/siblings.py."""
+STORE_FILE = "messages.db"
+"""Name of the SQLite file in the state directory."""
 # The subdirectories that `StateDir.acquire` creates.
 _INSTANCE_NAME = re.compile(r"(worker-)?[0-9]+")
 
@@ -31,3 +34,16 @@ def instance_directories(state_dir: Path, *, or_containing: tuple[str, ...] = ()
 def may_have_work(directory: Path) -> bool:
     """Return whether an instance's outbox may hold jobs."""
     return os.path.lexists(directory / MARKER_FILE)
+
+
+def has_store(state_dir: Path) -> bool:
+    """Return whether a state directory or one of its instances has a store."""
+    return any(os.path.lexists(each / STORE_FILE) for each in instance_directories(state_dir))
+
+
+def start_advice(state_dir: Path) -> str:
+    """Return how to start a node on a state directory, so that it delivers any jobs there."""
+    command = f"plumtree-quic node --state-dir {shlex.quote(str(state_dir))}"
+    if has_store(state_dir):
+        command += " --set storage.enabled=true"
+    return f"start one with `{command}` and its usual PLUMTREE_ variables, --config or flags"

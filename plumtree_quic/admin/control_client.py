@@ -16,7 +16,7 @@ from plumtree_quic.client.protocol.frames import check_socket_path, unpack_error
 from plumtree_quic.client.transport.access_errors import explain_permission_error
 from plumtree_quic.concurrency.paths import absolute_path
 from plumtree_quic.errors import UNKNOWN_OP, ConfigError, LinkError
-from plumtree_quic.instance_dirs import instance_directories
+from plumtree_quic.instance_dirs import instance_directories, start_advice
 
 SOCKET_NAME = "admin.sock"
 CONDITIONS = ("healthy", "ready", "converged", "peers=N")
@@ -247,8 +247,8 @@ def _connect_error(error: OSError, path: Path) -> LinkError:
         )
     error_type = NodeNotRunning if isinstance(error, FileNotFoundError) else LinkError
     return error_type(
-        f"no node is listening at {path} ({error.strerror}): start one with `plumtree-quic node "
-        f"--state-dir {path.parent}`, or select another directory with --state-dir{hint}"
+        f"no node is listening at {path} ({error.strerror}): {start_advice(path.parent)}, "
+        f"or select another directory with --state-dir{hint}"
     )
 
 

@@ -54,7 +54,7 @@ from plumtree_quic.errors import (
     StoreError,
     escape,
 )
-from plumtree_quic.instance_dirs import instance_directories
+from plumtree_quic.instance_dirs import STORE_FILE, instance_directories
 from plumtree_quic.net.engine.selection import choose_engine
 from plumtree_quic.net.engine.selftest import self_test
 from plumtree_quic.net.routes import find_send_error
@@ -77,7 +77,6 @@ from plumtree_quic.security.pki.credentials import (
 from plumtree_quic.security.pki.identity import OWN_IDENTITY
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.policy_file import MAX_POLICY_BYTES
-from plumtree_quic.store.factory import STORE_FILE
 from plumtree_quic.store.hints import write_error_hint
 from plumtree_quic.store.sqlite_schema import verify_file
 

@@ -11,6 +11,7 @@ import shlex
 from pathlib import Path
 
 from plumtree_quic.errors import ConfigError
+from plumtree_quic.instance_dirs import STORE_FILE
 from plumtree_quic.node.state_dir import (
     PEERS_FILE,
     ClusterId,
@@ -19,7 +20,6 @@ from plumtree_quic.node.state_dir import (
     read_file,
     write_atomically,
 )
-from plumtree_quic.store.factory import STORE_FILE
 
 CLUSTER_FILE = "cluster-id"
 MAX_CLUSTER_FILE_BYTES = 4 << 10

@@ -8,6 +8,7 @@ from typing import Literal, cast
 
 from plumtree_quic.concurrency.threads import in_thread, wait_shielded
 from plumtree_quic.config import PlumtreeConfig, StorageConfig
+from plumtree_quic.instance_dirs import STORE_FILE
 from plumtree_quic.store.contract import Decode, MessageStore, Recovered
 
 logger = logging.getLogger("plumtree_quic")
@@ -15,8 +16,6 @@ logger = logging.getLogger("plumtree_quic")
 # How long a canceled `open_store` waits for the store to close again. If the disk hangs for longer,
 # the worker thread closes the store later.
 CANCEL_TIMEOUT_S = 5.0
-STORE_FILE = "messages.db"
-"""Name of the SQLite file in the state directory."""
 
 
 def make_store(config: StorageConfig, state_dir: Path | None) -> MessageStore:

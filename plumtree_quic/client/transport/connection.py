@@ -28,6 +28,7 @@ from plumtree_quic.client.transport.access_errors import explain_permission_erro
 from plumtree_quic.client.transport.driver import ClientDriver
 from plumtree_quic.concurrency.paths import AbsolutePath
 from plumtree_quic.errors import LinkError, PlumtreeError, ReplyLost, TimedOut
+from plumtree_quic.instance_dirs import start_advice
 
 if TYPE_CHECKING:
     from plumtree_quic.api.message import Message
@@ -188,8 +189,7 @@ class Connection:
             )
         return LinkError(
             f"cannot reach a node at {self._directory / SOCKET_NAME} ({self._last_error}), "
-            "and nothing was sent: start one with `plumtree-quic node --state-dir "
-            f"{self._directory}`"
+            f"and nothing was sent: {start_advice(self._directory)}"
         )
 
     def try_connect(self) -> float:
