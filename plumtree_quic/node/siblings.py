@@ -22,7 +22,7 @@ import attrs
 from plumtree_quic import structs
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.instance_dirs import MARKER_FILE, instance_directories, may_have_work
+from plumtree_quic.instance_dirs import MARKER_FILE, STORE_FILE, instance_directories, may_have_work
 from plumtree_quic.node.state_dir import (
     ADOPTION_LOCK_FILE,
     LOCK_FILE,
@@ -88,7 +88,7 @@ class Siblings:
         states = {
             _read_id(each): "empty"
             for each in instance_directories(self._root)
-            if not os.path.lexists(each / MARKER_FILE)
+            if each != self._own and _is_known_empty(each)
         }
         states[_read_id(self._own)] = "open"
         states.pop("", None)
@@ -112,6 +112,20 @@ class Siblings:
             return claim.acquire() and self._is_ours(claim.directory)
         except FileNotFoundError:
             return False  # another instance has adopted it
+
+
+def _is_known_empty(directory: Path) -> bool:
+    """Return whether a directory's node has stopped, and its outbox is readable and empty."""
+    from plumtree_quic.store.sqlite_schema import is_in_use, may_hold_messages  # loads SQLite
+
+    # A missing marker proves nothing: a node without an instance name never writes one.
+    path = directory / STORE_FILE
+    try:
+        return not (
+            may_have_work(directory) or is_in_use(path) or may_hold_messages(path, ["outbox"])
+        )
+    except OSError:
+        return False
 
 
 def _read_id(directory: Path) -> str:

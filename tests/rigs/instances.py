@@ -9,6 +9,7 @@ from functools import partial
 from unittest import mock
 
 from plumtree_quic import MemoryStore, PlumtreeConfig, StorageConfig
+from plumtree_quic.instance_dirs import STORE_FILE
 from plumtree_quic.node import lifecycle
 from plumtree_quic.node.instance import InstanceSlot
 from plumtree_quic.node.keepers import adoption
@@ -89,6 +90,7 @@ class Instances(Shop):
         return (self.directory(number) / "outbox").exists()
 
     def make_store(self, config, directory):
+        (directory / STORE_FILE).touch()  # a sibling without a store does not count as empty
         disk = self.disks.setdefault(directory, Disk())
         disk.messages_max, disk.bytes_max = config.max_messages, config.max_bytes
         return disk

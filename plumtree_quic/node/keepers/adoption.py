@@ -122,7 +122,10 @@ class Adoption:
                 if orphan.problem
             )
             if not (self._orphans or self._state.node_id.instance):
-                return  # without an instance name, this node can have no new siblings
+                break  # a node without an instance name adopts only what it finds at startup
+        while "empty" in self.outboxes.values():  # until that sibling returns
+            await asyncio.sleep(SCAN_INTERVAL_S)
+            self.outboxes = await in_thread(self._siblings.outboxes, "adoption")
 
     def _is_due(self, orphan: _Orphan) -> bool:
         store = self._state.store
