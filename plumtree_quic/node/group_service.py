@@ -15,6 +15,7 @@ Both callers must keep to this order:
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import attrs
@@ -25,6 +26,7 @@ from plumtree_quic.concurrency.fork import setup_lock
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import ConfigError, NodeClosed
+from plumtree_quic.instance_dirs import has_store, instance_directories
 from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.groups.registry import Groups
 from plumtree_quic.node.keepers.discovery import Discovery, preload_keeper
@@ -34,6 +36,7 @@ from plumtree_quic.node.rpc.service import RpcService
 from plumtree_quic.node.siblings import Siblings
 from plumtree_quic.node.state import NodeState
 from plumtree_quic.node.state_dir import StateDir
+from plumtree_quic.node.supervisor import SupervisedTask
 from plumtree_quic.observe.callback_health import CallbackIssue
 from plumtree_quic.observe.losses import Loss
 from plumtree_quic.store.contract import MessageStore, Recovered, StoredBundle
@@ -42,6 +45,7 @@ from plumtree_quic.store.outbox import OutboxContents
 if TYPE_CHECKING:
     from plumtree_quic.messages.keepers import Declaration
     from plumtree_quic.node.groups.group import Group
+    from plumtree_quic.node.keepers.ignored import IgnoredOutboxes
     from plumtree_quic.node.tracing import Spans
 
 
@@ -68,6 +72,7 @@ class GroupService:
     _groups: Groups = attrs.field(init=False)
     _declarations: dict[str, "Declaration"] = attrs.field(factory=dict)
     _outbox_contents: OutboxContents | None = None  # only during startup
+    _ignored: "IgnoredOutboxes | None" = None
 
     def __attrs_post_init__(self) -> None:
         self._groups = Groups(self._rpc.handlers)
@@ -132,6 +137,18 @@ class GroupService:
                 preload_keeper()
         if (siblings := self._siblings()) is not None:
             siblings.mark()
+        elif self._root_dir is not None and has_store(self._root_dir.path):
+            self._check_ignored(self._root_dir.path)
+
+    def _check_ignored(self, root: Path) -> None:
+        with setup_lock:
+            from plumtree_quic.node.keepers.ignored import IgnoredOutboxes
+
+        own = self._state.slot.state_dir
+        # An instance's siblings may only be restarting.
+        overdue = [own.path] if own and self._state.node_id.instance else instance_directories(root)
+        self._ignored = IgnoredOutboxes(root, overdue)
+        self._ignored.check()
 
     def _siblings(self) -> Siblings | None:
         """Return the other instances' directories, if each has a store of its own."""
@@ -173,6 +190,8 @@ class GroupService:
         self.discovery.start(self._declarations.values())
         if (siblings := self._siblings()) is not None:
             self.discovery.watch(siblings)
+        if self._ignored is not None:
+            self._state.tasks.append(SupervisedTask("outbox check", self._ignored.run))
         self._groups.start(attach)
 
     # --- runtime ----------------------------------------------------------------------------------
@@ -211,6 +230,7 @@ class GroupService:
             *self._groups.health_issues(now),
             *(keeper.health.issues() if keeper else ()),
             *(adoption.issues if adoption else ()),
+            *(self._ignored.issues if self._ignored else ()),
         )
 
     def stats(self) -> dict[str, int]:

@@ -10,6 +10,7 @@ import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from plumtree_quic.errors import WireError
@@ -18,7 +19,14 @@ from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.store.contract import Decode, StoredBundle, StreamKey
 from plumtree_quic.store.outbox import OutboxContents, OutboxRow
-from plumtree_quic.store.sqlite_schema import checksum, pack_chain, unpack_chain
+from plumtree_quic.store.sqlite_schema import (
+    checksum,
+    damaged_error,
+    inspect,
+    pack_chain,
+    table_names,
+    unpack_chain,
+)
 
 # The casts keep a row with a corrupt column type from failing the whole query.
 _CONTENT = "CAST(header AS BLOB), CAST(raw AS BLOB), CAST(crc AS INTEGER)"
@@ -183,6 +191,21 @@ class OutboxTables:
         """Delete a value."""
         key = name.encode(errors="surrogateescape")
         self._db.execute("DELETE FROM outbox_values WHERE name = ?", (key,))
+
+
+def read_unopened(path: Path) -> tuple[dict[str, bytes], OutboxContents]:
+    """Return a store's ledgers and outbox, without modifying it. Raises StoreError."""
+    with inspect(path) as db:
+        tables = table_names(db)
+        query = "SELECT CAST(name AS BLOB), CAST(data AS BLOB), CAST(crc AS INTEGER) FROM ledgers"
+        rows = db.execute(query).fetchall() if "ledgers" in tables else []
+        contents = OutboxContents((), {})
+        corrupt_ids: list[int] = []
+        if "outbox" in tables:
+            contents, corrupt_ids = OutboxTables(db).recover()
+    if corrupt_ids or any(crc != checksum(name, data) for name, data, crc in rows):
+        raise damaged_error(path, "checksum mismatch")
+    return {name.decode(): data for name, data, _ in rows}, contents
 
 
 def decode_outbox_row(columns: Columns, decode: Decode) -> StoredBundle | None:

@@ -17,7 +17,7 @@ from plumtree_quic.proto.groups.sets import SeqSets, size_of
 from plumtree_quic.proto.keepers.declared import DeclaredGroup
 from plumtree_quic.proto.keepers.directory import Directory
 from plumtree_quic.store.contract import Committed, MessageStore, Page, StoredBundle
-from plumtree_quic.store.outbox import OutboxRow, OutboxStore
+from plumtree_quic.store.outbox import OutboxContents, OutboxRow, OutboxStore
 from plumtree_quic.wire.values import MAX_SEQ
 
 READ_BYTES = 256 << 10
@@ -25,6 +25,9 @@ READ_BYTES = 256 << 10
 
 class SiblingOutbox:
     """Creating it takes time in proportion to the rows, so do that in a thread.
+
+    Args:
+        contents: the outbox, if it does not come from `store`.
 
     Attributes:
         directory: the sibling's groups. Changes to them are never saved.
@@ -34,11 +37,16 @@ class SiblingOutbox:
         absent_count: how many of those have no row.
     """
 
-    def __init__(self, store: MessageStore, ledgers: Mapping[str, bytes]) -> None:
+    def __init__(
+        self,
+        store: MessageStore,
+        ledgers: Mapping[str, bytes],
+        contents: OutboxContents | None = None,
+    ) -> None:
         assert isinstance(store, OutboxStore)
         self._store = store
         self._commits: asyncio.Queue[Committed] = asyncio.Queue()
-        contents = store.recover_outbox()
+        contents = contents or store.recover_outbox()
         self.values = contents.values
         directory = self.directory = Directory(MemberKey(b""))
         saved = SavedLedgers(None, ledgers)
@@ -76,6 +84,12 @@ class SiblingOutbox:
         """Connect the store to the event loop. Call this first."""
         post = asyncio.get_running_loop().call_soon_threadsafe
         self._store.attach(post, self._commits.put_nowait)
+
+    def has_jobs(self) -> bool:
+        """Whether a job is pending or has failed, or was stored after the ledgers' last save."""
+        recorded = [each.seen for each in self.directory.declared.values()]
+        recorded += [group.ledger.done for group in self.directory.groups]
+        return bool(self.owed) or any(any(self._held.outside(key, recorded)) for key in self._held)
 
     def has_work_for(self, declared: DeclaredGroup) -> bool:
         """Whether one of its declared groups may have a job."""
