@@ -186,6 +186,9 @@ counters](#loss-counters). |
 `group.split`, `group.key_mismatch`, `group.suspect`, `group.poison`, `group.given_back`, \
 `group.deserted`, `group.unserved`, `group.unkept`, `group.forgotten`, `group.failed` | See \
 [Workers](groups.md). |
+| `group.left_to_publisher`, `group.results_unsaved`, `outbox.ignored` | Jobs may be waiting in \
+the store of a publisher that is down, or will run again. See \
+[Troubleshooting](troubleshooting.md#stopped-publishers). |
 | `outbox.adopted`, `outbox.unadopted` | This node has taken over the work in the state directory \
 of a stopped instance, or cannot do so. The message names the directory and the reason. |
 | `subscriber.error`, `subscriber.key_error`, `subscriber.blocking`, `subscription.pattern`, \
