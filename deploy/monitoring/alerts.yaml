@@ -185,40 +185,6 @@ groups:
           description: >-
             Fix the cause, then run `plumtree-quic failed {{ $labels.group }} --retry --all` on that
             node.
-      # The jobs that depend on a node, labeled with its outbox if that has an ID. Live replicas
-      # hold the recent jobs, and all those of a node without an outbox, so these do not count.
-      - record: plumtree:waiting_jobs
-        expr: >-
-          (
-            (plumtree_kept_group_pending + plumtree_kept_group_failed or plumtree_kept_group_pending) > 0
-            unless (plumtree_kept_group_replicas > 0 and plumtree_kept_group_oldest_seconds < 10
-            unless plumtree_kept_group_failed > 0)
-            unless (plumtree_kept_group_replicas > 0 unless on (job, instance) plumtree_outbox_max_messages > 0)
-          )
-          * on (job, instance) group_left (outbox) (
-            topk by (job, instance) (1, plumtree_outbox_info{state="open"})
-            or on (job, instance) group by (job, instance) (plumtree_kept_group_pending)
-          )
-      # The same series, but each ends with a 0 if some node still accounts for its outbox. One
-      # that ends otherwise has disappeared. A starting node has yet to count its jobs.
-      - record: plumtree:waiting_jobs:accounted
-        expr: >-
-          plumtree:waiting_jobs
-          or 0 * (
-            last_over_time(plumtree:waiting_jobs:accounted[7d]) > 0
-            and on (job, outbox) (plumtree_outbox_info unless on (job, instance) plumtree_uptime_seconds < 5)
-            or last_over_time(plumtree:waiting_jobs:accounted{outbox=""}[7d]) > 0
-            and on (job, instance) (plumtree_members unless on (job, instance) plumtree_uptime_seconds < 5)
-          )
-      # Wait long enough for a volume to move to another host.
-      - alert: PlumtreePublisherMissing
-        expr: last_over_time(plumtree:waiting_jobs:accounted[7d]) > 0 unless plumtree:waiting_jobs
-        for: 5m
-        labels: {severity: critical}
-        annotations:
-          runbook: docs/monitoring.md#plumtreepublishermissing
-          summary: "{{ $labels.instance }} is gone, with unfinished jobs for group {{ $labels.group }}: {{ $value }}"
-          description: "Start a node on its state directory. Do not delete its volume."
       - alert: PlumtreeHandlerFailing
         expr: >-
           sum by (job, handler) (plumtree:handler_failed:increase5m{reason!="unanswered"})
@@ -469,3 +435,54 @@ groups:
           description: >-
             A node has a wrong certificate or clock, or an unauthorized peer is connecting. See
             `handshake.rejected` in the log for details.
+  # These rules must see a publisher's last scrape, so keep their interval below the scrape interval.
+  # A series that ends while Prometheus restarts gets no staleness marker, and its last sample stays
+  # visible for 5 minutes. The rules therefore compare timestamps, and use `[1s]` to read only what
+  # the current evaluation has recorded.
+  - name: plumtree-publishers
+    interval: 5s
+    rules:
+      # The jobs that depend on a node, labeled with its outbox if that has an ID. Live replicas
+      # hold the recent jobs, and all those of a node without an outbox, so these do not count.
+      # `^ 0` turns the timestamp, which selects the node's latest outbox, into a factor of 1.
+      - record: plumtree:waiting_jobs
+        expr: >-
+          (
+            (plumtree_kept_group_pending + plumtree_kept_group_failed or plumtree_kept_group_pending) > 0
+            unless (plumtree_kept_group_replicas > 0 and plumtree_kept_group_oldest_seconds < 10
+            unless plumtree_kept_group_failed > 0)
+            unless (plumtree_kept_group_replicas > 0 unless on (job, instance) plumtree_outbox_max_messages > 0)
+          )
+          * on (job, instance) group_left (outbox) (
+            topk by (job, instance) (1, timestamp(plumtree_outbox_info{state="open"})) ^ 0
+            or on (job, instance) group by (job, instance) (plumtree_kept_group_pending)
+          )
+      # When those jobs were scraped.
+      - record: plumtree:waiting_jobs:timestamp
+        expr: >-
+          0 * last_over_time(plumtree:waiting_jobs[1s])
+          + ignoring (outbox) group_left timestamp(plumtree_kept_group_pending)
+      # The waiting jobs, but each series ends with a 0 if a later scrape of any node accounts for
+      # its outbox. One that ends otherwise has disappeared. A starting node has yet to count its jobs.
+      - record: plumtree:waiting_jobs:accounted
+        expr: >-
+          last_over_time(plumtree:waiting_jobs[1s])
+          or 0 * (
+            last_over_time(plumtree:waiting_jobs:accounted[7d]) > 0
+            and on (job, outbox) (plumtree_outbox_info unless on (job, instance) plumtree_uptime_seconds < 5)
+            unless last_over_time(plumtree:waiting_jobs:timestamp[5m])
+            >= on (job, outbox) group_left max by (job, outbox) (timestamp(plumtree_outbox_info))
+            or last_over_time(plumtree:waiting_jobs:accounted{outbox=""}[7d]) > 0
+            and on (job, instance) (plumtree_members unless on (job, instance) plumtree_uptime_seconds < 5)
+          )
+      # Wait long enough for a volume to move to another host.
+      - alert: PlumtreePublisherMissing
+        expr: >-
+          last_over_time(plumtree:waiting_jobs:accounted[7d]) > 0
+          unless last_over_time(plumtree:waiting_jobs[1s])
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          runbook: docs/monitoring.md#plumtreepublishermissing
+          summary: "{{ $labels.instance }} is gone, with unfinished jobs for group {{ $labels.group }}: {{ $value }}"
+          description: "Start a node on its state directory. Do not delete its volume."

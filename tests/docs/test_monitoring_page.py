@@ -133,15 +133,14 @@ def test_page_lists_every_health_threshold():
 # --- alerts and dashboard -----------------------------------------------------------------------
 
 
-def rules():
-    (group,) = yaml.safe_load(ALERTS.read_text())["groups"]
-    return [rule for rule in group["rules"] if "alert" in rule]
+def rules(kind="alert"):
+    groups = yaml.safe_load(ALERTS.read_text())["groups"]
+    return [rule for group in groups for rule in group["rules"] if kind in rule]
 
 
 def recording_rules():
     """Return each recording rule's expression, by name."""
-    (group,) = yaml.safe_load(ALERTS.read_text())["groups"]
-    return {rule["record"]: rule["expr"] for rule in group["rules"] if "record" in rule}
+    return {rule["record"]: rule["expr"] for rule in rules("record")}
 
 
 def alerts():
@@ -267,7 +266,7 @@ def test_every_alert_on_the_application_has_a_promtool_test():
     tests = yaml.safe_load((DIRECTORY / "alerts_test.yaml").read_text())["tests"]
     checks = [check for test in tests for check in test["alert_rule_test"]]
     names = list(alerts())
-    on_application = set(names[: names.index("PlumtreeUnhealthy")])
+    on_application = {*names[: names.index("PlumtreeUnhealthy")], "PlumtreePublisherMissing"}
     assert len(on_application) > 10
     assert on_application <= {check["alertname"] for check in checks if check["exp_alerts"]}
     assert on_application <= {check["alertname"] for check in checks if not check["exp_alerts"]}

@@ -1,0 +1,126 @@
+"""When the supplied alerts fire, with 15 s scrapes and the default evaluation interval.
+
+promtool ignores the interval of a rule group, so these cases cannot be in alerts_test.yaml.
+"""
+
+import json
+import subprocess
+
+import pytest
+import yaml
+
+from tests.rigs.marks import needs_prometheus
+from tests.rigs.pages import ROOT
+
+pytestmark = [pytest.mark.slow, needs_prometheus]
+
+GROUPS = yaml.safe_load((ROOT / "deploy" / "monitoring" / "alerts.yaml").read_text())["groups"]
+SCRAPES_PER_MINUTE = 4
+
+
+@pytest.fixture
+def check(tmp_path):
+    def check(alert, series, expected):
+        """`series` maps selectors to samples. `expected` maps minutes to whether `alert` fires.
+
+        Minute "any" stands for any time in the first 40 minutes.
+        """
+        (group,) = (g for g in GROUPS if any(rule.get("alert") == alert for rule in g["rules"]))
+        firing = f'ALERTS{{alertname="{alert}", alertstate="firing"}}'
+        fired = f"last_over_time({firing}[40m])"
+        queries = [
+            {
+                "expr": f"count({fired if minute == 'any' else firing}) or vector(0)",
+                "eval_time": "40m" if minute == "any" else f"{minute}m",
+                "exp_samples": [{"labels": "{}", "value": int(fires)}],
+            }
+            for minute, fires in expected.items()
+        ]
+        inputs = [{"series": name, "values": values} for name, values in series.items()]
+        document = {
+            "rule_files": ["rules.yaml"],
+            "evaluation_interval": group.get("interval", "1m"),
+            "tests": [{"interval": "15s", "input_series": inputs, "promql_expr_test": queries}],
+        }
+        (tmp_path / "rules.yaml").write_text(json.dumps({"groups": [group]}))
+        (tmp_path / "test.yaml").write_text(json.dumps(document))
+        subprocess.run(["promtool", "test", "rules", tmp_path / "test.yaml"], check=True)
+
+    return check
+
+
+# --- missing publishers ---------------------------------------------------------------------------
+
+MISSING = "PlumtreePublisherMissing"
+
+
+def pending(instance):
+    return f'plumtree_kept_group_pending{{job="c", instance="{instance}", group="billing"}}'
+
+
+def outbox(instance, disk, state="open"):
+    labels = f'job="c", instance="{instance}", outbox="{disk}", state="{state}"'
+    return f"plumtree_outbox_info{{{labels}}}"
+
+
+# A series ends without a staleness marker if its node stops while Prometheus is down.
+@pytest.mark.parametrize("end", ["stale", "_"])
+@pytest.mark.parametrize(("before", "last"), [(0, 101), (101, 0)])
+def test_publisher_is_judged_by_its_last_scrape(check, before, last, end):
+    series = {pending("a"): f"{before}x4 {last} {end}", outbox("a", "disk1"): f"1x5 {end}"}
+    check(MISSING, series, {6: False, 12: last > 0, "any": last > 0})
+
+
+def test_backlog_that_drained_while_prometheus_restarted_does_not_fire(check):
+    labels = '{job="c", instance="a", group="billing", outbox="disk1"}'
+    series = {
+        f"plumtree:waiting_jobs{labels}": "101",
+        f"plumtree:waiting_jobs:accounted{labels}": "101",
+        pending("a"): "_x4 0x4 stale",
+        outbox("a", "disk1"): "_x4 1x4 stale",
+    }
+    check(MISSING, series, {"any": False})
+
+
+@pytest.mark.parametrize("jobs_on_new_disk", [0, 7])
+def test_address_that_got_another_disk_while_prometheus_restarted_fires(check, jobs_on_new_disk):
+    series = {
+        pending("a"): f"101x4 _x4 {jobs_on_new_disk}x60",
+        outbox("a", "disk1"): "1x4",
+        outbox("a", "disk2"): "_x9 1x60",
+    }
+    check(MISSING, series, {12: True})
+
+
+@pytest.mark.parametrize("state", ["open", "empty"])
+def test_report_from_before_prometheus_restarted_does_not_account_for_newer_jobs(check, state):
+    series = {
+        outbox("b", "disk1", state): "1x4",
+        pending("a"): "_x8 101x2 stale",
+        outbox("a", "disk1"): "_x8 1x2 stale",
+    }
+    check(MISSING, series, {9: True})
+
+
+def test_recorded_jobs_still_fire_and_resolve_once_their_scrapes_are_out_of_range(check):
+    labels = '{job="c", instance="a", group="billing", outbox="disk1"}'
+    series = {f"plumtree:waiting_jobs:accounted{labels}": "101", outbox("b", "disk1"): "_x60 1"}
+    check(MISSING, series, {6: True, 14: True, 16: False, 25: False})
+
+
+def test_outbox_that_is_adopted_between_two_default_evaluations_does_not_fire(check):
+    series = {
+        pending("a"): "101x4 stale",
+        outbox("a", "disk1"): "1x4 stale",
+        outbox("b", "disk1", "empty"): "_x6 1 stale",
+    }
+    check(MISSING, series, {"any": False})
+
+
+def test_rolling_update_with_a_backlog_does_not_fire(check):
+    series = {}
+    for number in range(8):
+        absent = f"_x{20 * number} " if number else ""
+        series[pending(number)] = f"{absent}101x15 stale"
+        series[outbox(number, "disk1")] = f"{absent}1x15 stale"
+    check(MISSING, series, {"any": False})
