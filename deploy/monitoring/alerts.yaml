@@ -88,12 +88,76 @@ groups:
           or plumtree_request_failed_total and count_over_time(plumtree_request_failed_total[5m])
           < ignoring (handler, reason) group_left count_over_time(plumtree_health_status[5m])
           or increase(plumtree_request_failed_total[5m])
+      # --- ratios and quantiles
+      # A window stays above its threshold for minutes after an outage, so an alert with `for` would
+      # begin when the problem is over. The alerts on these rules wait with `min_over_time` and
+      # `offset` instead, and begin only if the last minute is above the threshold too. `ALERTS` keeps
+      # them firing between infrequent failures. The last minute is a difference, because increase()
+      # needs two scrapes in its window.
+      - record: plumtree:subscriber_failed:ratio5m
+        expr: >-
+          sum by (job, subscriber, group) (plumtree:subscriber_failed:increase5m)
+          / sum by (job, subscriber, group) (plumtree:subscriber_calls:increase5m)
+      - record: plumtree:subscriber_failed:ratio1m
+        expr: >-
+          sum by (job, subscriber, group) (
+            plumtree_subscriber_failed_total - plumtree_subscriber_failed_total offset 1m >= 0
+            or plumtree_subscriber_failed_total
+          ) / sum by (job, subscriber, group) (
+            plumtree_subscriber_duration_seconds_count - plumtree_subscriber_duration_seconds_count offset 1m >= 0
+            or plumtree_subscriber_duration_seconds_count
+          )
+      - record: plumtree:handler_failed:ratio5m
+        expr: >-
+          sum by (job, handler) (plumtree:handler_failed:increase5m{reason!="unanswered"})
+          / sum by (job, handler) (plumtree:handler_calls:increase5m)
+      - record: plumtree:handler_failed:ratio1m
+        expr: >-
+          sum by (job, handler) (
+            plumtree_handler_failed_total{reason!="unanswered"} - plumtree_handler_failed_total offset 1m >= 0
+            or plumtree_handler_failed_total{reason!="unanswered"}
+          ) / sum by (job, handler) (
+            plumtree_handler_duration_seconds_count - plumtree_handler_duration_seconds_count offset 1m >= 0
+            or plumtree_handler_duration_seconds_count
+          )
+      - record: plumtree:request_failed:ratio5m
+        expr: >-
+          sum by (job, handler) (plumtree:request_failed:increase5m{reason!~"error|canceled"})
+          / sum by (job, handler) (plumtree:request_calls:increase5m)
+      - record: plumtree:request_failed:ratio1m
+        expr: >-
+          sum by (job, handler) (
+            plumtree_request_failed_total{reason!~"error|canceled"} - plumtree_request_failed_total offset 1m >= 0
+            or plumtree_request_failed_total{reason!~"error|canceled"}
+          ) / sum by (job, handler) (
+            plumtree_request_duration_seconds_count - plumtree_request_duration_seconds_count offset 1m >= 0
+            or plumtree_request_duration_seconds_count
+          )
+      - record: plumtree:delivery_latency:p99_5m
+        expr: histogram_quantile(0.99, sum by (job, le) (rate(plumtree_delivery_latency_seconds_bucket[5m])))
+      - record: plumtree:delivery_latency:p99_1m
+        expr: >-
+          histogram_quantile(0.99, sum by (job, le) (
+            plumtree_delivery_latency_seconds_bucket - plumtree_delivery_latency_seconds_bucket offset 1m >= 0
+          ))
+      - record: plumtree:duplicates:ratio10m
+        expr: >-
+          sum by (job) (rate(plumtree_messages_duplicate_total[10m]))
+          / sum by (job) (rate(plumtree_messages_received_total[10m]))
+      - record: plumtree:duplicates:ratio1m
+        expr: >-
+          sum by (job) (plumtree_messages_duplicate_total - plumtree_messages_duplicate_total offset 1m >= 0)
+          / sum by (job) (plumtree_messages_received_total - plumtree_messages_received_total offset 1m >= 0)
       # --- the application
       - alert: PlumtreeSubscriberFailing
         expr: >-
-          sum by (job, subscriber, group) (plumtree:subscriber_failed:increase5m)
-          / sum by (job, subscriber, group) (plumtree:subscriber_calls:increase5m) > 0.05
-        for: 5m
+          plumtree:subscriber_failed:ratio5m > 0.05
+          and min_over_time(plumtree:subscriber_failed:ratio5m[5m]) > 0.05
+          and plumtree:subscriber_failed:ratio5m offset 5m > 0.05
+          and on (job, subscriber, group) (
+            plumtree:subscriber_failed:ratio1m > 0.05
+            or ALERTS{alertname="PlumtreeSubscriberFailing"}
+          )
         labels: {severity: warning}
         annotations:
           runbook: docs/monitoring.md#plumtreesubscriberfailing
@@ -187,9 +251,13 @@ groups:
             node.
       - alert: PlumtreeHandlerFailing
         expr: >-
-          sum by (job, handler) (plumtree:handler_failed:increase5m{reason!="unanswered"})
-          / sum by (job, handler) (plumtree:handler_calls:increase5m) > 0.05
-        for: 5m
+          plumtree:handler_failed:ratio5m > 0.05
+          and min_over_time(plumtree:handler_failed:ratio5m[5m]) > 0.05
+          and plumtree:handler_failed:ratio5m offset 5m > 0.05
+          and on (job, handler) (
+            plumtree:handler_failed:ratio1m > 0.05
+            or ALERTS{alertname="PlumtreeHandlerFailing"}
+          )
         labels: {severity: warning}
         annotations:
           runbook: docs/monitoring.md#plumtreehandlerfailing
@@ -198,9 +266,13 @@ groups:
       # PlumtreeHandlerFailing covers the requests whose handler raised.
       - alert: PlumtreeRequestsFailing
         expr: >-
-          sum by (job, handler) (plumtree:request_failed:increase5m{reason!~"error|canceled"})
-          / sum by (job, handler) (plumtree:request_calls:increase5m) > 0.05
-        for: 5m
+          plumtree:request_failed:ratio5m > 0.05
+          and min_over_time(plumtree:request_failed:ratio5m[5m]) > 0.05
+          and plumtree:request_failed:ratio5m offset 5m > 0.05
+          and on (job, handler) (
+            plumtree:request_failed:ratio1m > 0.05
+            or ALERTS{alertname="PlumtreeRequestsFailing"}
+          )
         labels: {severity: warning}
         annotations:
           runbook: docs/monitoring.md#plumtreerequestsfailing
@@ -360,9 +432,13 @@ groups:
       # whether or not it was scraped.
       - alert: PlumtreeSlowDelivery
         expr: >-
-          histogram_quantile(0.99, sum by (job, le) (rate(plumtree_delivery_latency_seconds_bucket[5m])))
-          > 2.5
-        for: 10m
+          plumtree:delivery_latency:p99_5m > 2.5
+          and min_over_time(plumtree:delivery_latency:p99_5m[10m]) > 2.5
+          and plumtree:delivery_latency:p99_5m offset 10m > 2.5
+          and on (job) (
+            plumtree:delivery_latency:p99_1m > 2.5
+            or ALERTS{alertname="PlumtreeSlowDelivery"}
+          )
         labels: {severity: warning}
         annotations:
           runbook: docs/monitoring.md#plumtreeslowdelivery
@@ -372,9 +448,13 @@ groups:
             plumtree_store_waiting (disk) and clock skew.
       - alert: PlumtreeRedundantCopies
         expr: >-
-          3 * sum by (job) (rate(plumtree_messages_duplicate_total[10m]))
-          > sum by (job) (rate(plumtree_messages_received_total[10m]))
-        for: 20m
+          plumtree:duplicates:ratio10m > 1 / 3
+          and min_over_time(plumtree:duplicates:ratio10m[20m]) > 1 / 3
+          and plumtree:duplicates:ratio10m offset 20m > 1 / 3
+          and on (job) (
+            plumtree:duplicates:ratio1m > 1 / 3
+            or ALERTS{alertname="PlumtreeRedundantCopies"}
+          )
         labels: {severity: warning}
         annotations:
           runbook: docs/monitoring.md#plumtreeredundantcopies

@@ -978,9 +978,12 @@ tests:
         eval_time: 20m
         exp_samples:
           - {labels: '{alertname="PlumtreeDeadLetters"}', value: 1}
-          - {labels: '{alertname="PlumtreeSubscriberFailing"}', value: 1}
-          - {labels: '{alertname="PlumtreeHandlerFailing"}', value: 1}
-          - {labels: '{alertname="PlumtreeRequestsFailing"}', value: 1}
+      - expr: count by (__name__) ({__name__=~"plumtree:.*_failed:ratio5m"} == 3 / 9)
+        eval_time: 20m
+        exp_samples:
+          - {labels: "plumtree:subscriber_failed:ratio5m", value: 1}
+          - {labels: "plumtree:handler_failed:ratio5m", value: 1}
+          - {labels: "plumtree:request_failed:ratio5m", value: 1}
       # A single burst is not a lasting failure rate.
       - expr: count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 40m

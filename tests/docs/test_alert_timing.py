@@ -3,6 +3,7 @@
 promtool ignores the interval of a rule group, so these cases cannot be in alerts_test.yaml.
 """
 
+import itertools
 import json
 import subprocess
 
@@ -124,3 +125,82 @@ def test_rolling_update_with_a_backlog_does_not_fire(check):
         series[pending(number)] = f"{absent}101x15 stale"
         series[outbox(number, "disk1")] = f"{absent}1x15 stale"
     check(MISSING, series, {"any": False})
+
+
+# --- ratios and quantiles -------------------------------------------------------------------------
+
+# The minutes that each alert waits, its counter of all events, and its counter of bad ones.
+RATIOS = {
+    "PlumtreeSubscriberFailing": (
+        5,
+        'plumtree_subscriber_duration_seconds_count{job="c", subscriber="s", group="g"}',
+        'plumtree_subscriber_failed_total{job="c", subscriber="s", group="g", reason="error"}',
+    ),
+    "PlumtreeHandlerFailing": (
+        5,
+        'plumtree_handler_duration_seconds_count{job="c", handler="h"}',
+        'plumtree_handler_failed_total{job="c", handler="h", reason="error"}',
+    ),
+    "PlumtreeRequestsFailing": (
+        5,
+        'plumtree_request_duration_seconds_count{job="c", handler="h"}',
+        'plumtree_request_failed_total{job="c", handler="h", reason="timeout"}',
+    ),
+    "PlumtreeRedundantCopies": (
+        20,
+        'plumtree_messages_received_total{job="c"}',
+        'plumtree_messages_duplicate_total{job="c"}',
+    ),
+    "PlumtreeSlowDelivery": (10, None, None),
+}
+START = 6  # the minute in which the trouble starts
+
+
+def counters(alert, events):
+    """Return the series of `alert`. `events` has the (good, bad) events between two scrapes."""
+    events = [(100, 0)] + [(0, 0)] * (START * SCRAPES_PER_MINUTE) + events
+
+    def counter(increments):
+        return " ".join(map(str, itertools.accumulate(increments)))
+
+    good, bad = zip(*events, strict=True)
+    total = counter(map(sum, events))
+    if alert == "PlumtreeSlowDelivery":
+        bucket = 'plumtree_delivery_latency_seconds_bucket{job="c", le="%s"}'
+        return {bucket % "1": counter(good), bucket % "10": total, bucket % "+Inf": total}
+    _, total_name, bad_name = RATIOS[alert]
+    return {total_name: total, bad_name: counter(bad)}
+
+
+def lasting(minutes, good, bad):
+    return [(good, bad)] * int(minutes * SCRAPES_PER_MINUTE)
+
+
+@pytest.mark.parametrize("alert", RATIOS)
+@pytest.mark.parametrize("afterward", [(0, 0), (99, 0), (999, 1)], ids=["idle", "good", "noisy"])
+def test_alert_does_not_begin_after_the_outage(check, alert, afterward):
+    wait, *_ = RATIOS[alert]
+    events = lasting(wait - 1.5, 0, 1_000) + lasting(30, *afterward)
+    check(alert, counters(alert, events), {"any": False})
+
+
+@pytest.mark.parametrize("alert", RATIOS)
+def test_lasting_outage_fires_and_then_resolves(check, alert):
+    wait, *_ = RATIOS[alert]
+    events = lasting(wait + 3, 0, 100) + lasting(30, 100, 0)
+    expected = {START + wait: False, START + wait + 1: True, START + wait + 14: False}
+    check(alert, counters(alert, events), expected)
+
+
+@pytest.mark.parametrize("alert", RATIOS)
+@pytest.mark.parametrize("successes", [0, 1])
+def test_infrequent_failures_fire_without_flapping(check, alert, successes):
+    # The failure falls in the first scrape after an evaluation.
+    cycle = [(0, 1), *lasting(1.25, 0, 0), (successes, 0), *lasting(1.25, 0, 0)]
+    check(alert, counters(alert, cycle * 12), dict.fromkeys(range(32, 40), True))
+
+
+def test_separate_outages_do_not_add_up(check):
+    alert = "PlumtreeSubscriberFailing"
+    cycle = lasting(1.5, 0, 100) + lasting(6.5, 100, 0)
+    check(alert, counters(alert, cycle * 4), {"any": False})

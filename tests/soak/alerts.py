@@ -4,7 +4,7 @@
 subscribers, a queue group and RPC (alerts_worker.py), and replaces each process in turn. A real
 Prometheus scrapes them, and evaluates deploy/monitoring/alerts.yaml. The run fails if:
 
-- an alert fires, or is still pending at the end, since most `for` delays outlast the run;
+- an alert fires, or is still waiting to fire at the end, since most delays outlast the run;
 - a process logs a warning, reports a loss or exits with an error;
 - Prometheus did not see every process at work, or could not evaluate a rule.
 """
@@ -37,6 +37,12 @@ POLL_S = 0.2
 STEP_S = 4.0
 # Longer than the detection of a crash, which takes up to 20 s.
 SETTLE_S = 25.0
+# The alerts on these series wait without `for`, so they are never pending.
+ABOVE_THRESHOLD = (
+    '{__name__=~"plumtree:.*_failed:ratio5m"} > 0.05',
+    "plumtree:delivery_latency:p99_5m > 2.5",
+    "plumtree:duplicates:ratio10m > 1 / 3",
+)
 # The counter that shows that a process of each role did its work.
 WORK_METRICS = {
     "web": "plumtree_messages_broadcast_total",
@@ -226,6 +232,8 @@ async def check(shop, query, period):
     pending = await query('ALERTS{alertstate="pending"}')
     problems = [f"{describe(each)} fired" for each in fired]
     problems += [f"{describe(each)} is still pending" for each in pending]
+    for expression in ABOVE_THRESHOLD:
+        problems += [f"{each['metric']} is above its threshold" for each in await query(expression)]
     for each in await query(f'count_over_time(ALERTS{{alertstate="pending"}}[{period}])'):
         shop.report(f"{describe(each)} was pending for {each['value'][1]} s")
     for role, metric in WORK_METRICS.items():
