@@ -171,16 +171,19 @@ def panels():
     return shown
 
 
-def source_of(expression):
-    return re.search(r"plumtree_\w+", expression)[0]
-
-
 def expressions():
     recorded = recording_rules()
-    yield from recorded.items()
-    for name, expression in alerts().items():
-        # Check the labels of a recorded series against the metric that it comes from.
-        yield name, re.sub(r"plumtree:[\w:]+", lambda m: source_of(recorded[m[0]]), expression)
+
+    def with_sources(expression):
+        """Replace each recorded series with the metric that it comes from, to check its labels."""
+        return re.sub(r"plumtree:[\w:]+", lambda match: source_of(match[0]), expression)
+
+    def source_of(name):
+        first = re.search(r"plumtree[_:][\w:]+", recorded[name])[0]
+        return source_of(first) if first in recorded else first
+
+    for name, expression in (recorded | alerts()).items():
+        yield name, with_sources(expression)
     for title, shown in panels().items():
         yield from ((title, each) for each in shown)
 
