@@ -15,7 +15,12 @@ from typing import Any
 
 import plumtree_quic
 from plumtree_quic import structs
-from plumtree_quic.admin.application import ApplicationRecorder, failure_counts, percentile_ms
+from plumtree_quic.admin.application import (
+    RATE_INTERVALS,
+    ApplicationRecorder,
+    failure_counts,
+    percentile_ms,
+)
 from plumtree_quic.admin.reports import notices
 from plumtree_quic.errors import PlumtreeError, escape
 from plumtree_quic.ids import NodeId
@@ -94,8 +99,9 @@ class HistoryRecorder:
             listeners.append(self.application.count_topics)
             try:
                 while True:
-                    self._samples.append(_take_sample(self._node))
-                    self.application.sample(time.monotonic())
+                    sample = _take_sample(self._node)
+                    self._samples.append(sample)
+                    self.application.sample(sample.taken_at)
                     await asyncio.sleep(SAMPLE_INTERVAL_S)
             finally:
                 listeners.remove(self.application.count_topics)
@@ -125,6 +131,19 @@ class HistoryRecorder:
             for index, name in enumerate(_RATE_COUNTERS)
         }
 
+    def recent_rates(self, stats: Mapping[str, int], now: float) -> dict[str, float]:
+        """Return the per-second rates up to `now`, over the same window as the page's tables."""
+        if not self._samples:
+            return dict.fromkeys(_RATE_COUNTERS, 0.0)
+        start = list(self._samples)[-RATE_INTERVALS - 1 :][0]
+        elapsed_s = max(now - start.taken_at, 1.0)
+        return {
+            name: round((stats[key] - before) / elapsed_s, 2)
+            for (name, key), before in zip(
+                _RATE_COUNTERS.items(), start.counter_values, strict=True
+            )
+        }
+
     def failures_before(self) -> Counter[str]:
         """Return the failures as of the oldest sample, five minutes ago."""
         return self._samples[0].failures if self._samples else Counter()
@@ -148,6 +167,7 @@ def view(node: Node, recorder: HistoryRecorder) -> dict[str, Any]:
     """
     health = node.health()
     stats = node.stats()
+    now = time.monotonic()
     members = node.members()
     # A link to a failed member lingers for a few seconds but is unusable.
     failed_ids = {member.node_id for member in members if member.state is MemberState.DEAD}
@@ -196,6 +216,7 @@ def view(node: Node, recorder: HistoryRecorder) -> dict[str, Any]:
         "trees": [_format_branch(branch) for branch in branches[:MAX_BRANCHES]],
         "every_s": SAMPLE_INTERVAL_S,  # the interval between the values in "rates"
         "rates": recorder.rates(),
+        "recent_rates": recorder.recent_rates(stats, now),
         "messages_delivered": stats["messages_delivered"],
         "messages_broadcast": stats["messages_accepted"],
         "lost": failures["lost"],
@@ -205,7 +226,7 @@ def view(node: Node, recorder: HistoryRecorder) -> dict[str, Any]:
             "most": percentile_ms(0.99, latencies),  # p99
         },
         "events": recorder.events(),
-        **recorder.application.view(time.monotonic()),
+        **recorder.application.view(now),
     }
 
 

@@ -15,10 +15,12 @@ from plumtree_quic import (
     RemoteError,
     TimedOut,
 )
+from plumtree_quic.admin import dashboard
 from plumtree_quic.admin.application import (
     MAX_COUNTED_TOPICS,
     MAX_INTERVALS,
     MAX_ROWS,
+    RATE_INTERVALS,
     ApplicationRecorder,
 )
 from plumtree_quic.admin.dashboard import HistoryRecorder
@@ -124,6 +126,27 @@ async def test_topics_are_counted_only_while_a_page_is_served(lone):
     await until(lambda: inside.delivery(lone).topic_listeners)
     await recorder.close()
     assert inside.delivery(lone).topic_listeners == []
+
+
+@pytest.mark.parametrize("samples_since", [0, RATE_INTERVALS, RATE_INTERVALS + 1])
+async def test_total_rate_covers_the_same_window_as_the_topics(lone, samples_since):
+    recorder = HistoryRecorder(lone)
+    inside.delivery(lone).topic_listeners.append(recorder.application.count_topics)
+
+    def sample(now):
+        recorder._samples.append(attrs.evolve(dashboard._take_sample(lone), taken_at=now))
+        recorder.application.sample(now)
+
+    for second in range(10):
+        sample(second)
+    await lone.broadcast_many([b"x"] * 30, "orders")
+    await until(lambda: topics(recorder.application))
+    for second in range(10, 10 + samples_since):
+        sample(second)
+    now = 10 + samples_since
+    expected = 5 if samples_since <= RATE_INTERVALS else 0
+    assert topics(recorder.application, now) == {"orders": (expected, 0)}
+    assert recorder.recent_rates(lone.stats(), now)["broadcast"] == expected
 
 
 @pytest.mark.parametrize("probes_only", [False, True])

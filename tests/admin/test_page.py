@@ -258,6 +258,30 @@ async def test_application_panels_keep_names_as_text(pki, tmp_path, screenshots)
         await server.close()
 
 
+async def test_unreadable_messages_are_received_but_not_delivered(pki, tmp_path, screenshots):
+    policy = tmp_path / "policy.toml"
+    reader = '[[allow]]\nidentities = ["/node/bob"]\nmay = ["read"]\ntopics = ["charges"]'
+    policy.write_text(f'private_topics = ["charges"]\n{POLICY}\n{reader}')
+    async with (
+        make_node(pki, "alice", policy=policy) as alice,
+        make_node(pki, "bob", policy=policy) as bob,
+        browser(tmp_path / "profile") as tab,
+    ):
+        server = HttpServer(alice, "127.0.0.1:0")
+        await server.start()
+        await joined(alice, bob)
+        await bob.broadcast_many([b"x"] * 26, "charges")
+        await tab.show(f"http://{server.address}/", width=1280)
+        await tab.wait_for("byId('topics').innerText.includes('not readable on this node')")
+        await tab.screenshot(screenshots / "page-1280-unreadable.png")
+        assert await texts(tab, "table:has(#topics) th") == ["Topic", "Published/s", "Received/s"]
+        cards = await texts(tab, "#figures > div")
+        assert "Delivered0 /s0 messages since startup" in cards
+        assert not any("Received" in card for card in cards)
+        assert tab.problems == []
+        await server.close()
+
+
 async def test_declared_group_is_shown_with_its_failed_jobs(pki, tmp_path, screenshots):
     async with (
         declaring(pki, tmp_path / "state", max_messages=1_000) as web,

@@ -118,12 +118,6 @@ function timeOfDay(seconds) {
 
 // --- key metrics --------------------------------------------------------------------------------
 
-// The average rate over the last ten seconds.
-function recentRate(values) {
-  const last = values.slice(-5);
-  return last.length ? last.reduce((sum, value) => sum + value, 0) / last.length : 0;
-}
-
 function sparkline(values) {
   const peak = Math.max(1, ...values);
   const step = 100 / Math.max(1, values.length - 1);
@@ -170,7 +164,7 @@ function expiryCard() {
 }
 
 function metricCards() {
-  const { rates, latency_ms: { half: p50, most: p99 } } = view;
+  const { rates, recent_rates: recent, latency_ms: { half: p50, most: p99 } } = view;
   const links = view.members.filter((member) => member.link);
   const active = links.filter((member) => member.link.carries).length;
   const notAlive = view.members_known - view.members_alive;
@@ -185,13 +179,12 @@ function metricCards() {
       p50 === null ? "no messages in the last minute"
         : p99 === null ? "last minute"
           : `last minute; p99 ≤ ${milliseconds(p99)}`),
-    metricCard("Received", `${number(recentRate(rates.delivered), 1)} /s`,
+    metricCard("Delivered", `${number(recent.delivered, 1)} /s`,
       `${plural(view.messages_delivered, "message")} since startup`, { values: rates.delivered }),
-    metricCard("Published", `${number(recentRate(rates.broadcast), 1)} /s`,
+    metricCard("Published", `${number(recent.broadcast, 1)} /s`,
       `${plural(view.messages_broadcast, "message")} since startup`, { values: rates.broadcast }),
-    metricCard("Network in", byteRate(recentRate(rates.bytes_in)), "", { values: rates.bytes_in }),
-    metricCard("Network out", byteRate(recentRate(rates.bytes_out)), "",
-      { values: rates.bytes_out }),
+    metricCard("Network in", byteRate(recent.bytes_in), "", { values: rates.bytes_in }),
+    metricCard("Network out", byteRate(recent.bytes_out), "", { values: rates.bytes_out }),
   ];
 }
 
@@ -353,9 +346,10 @@ function drawApplication() {
   drawPanel("handlers", failingFirst(view.handlers).map(handlerRow), caption,
     "This node has no RPC handlers. Add one with @node.handler.");
   drawPanel("requests", failingFirst(view.requests).map(handlerRow),
-    "From this node and its clients, in the last minute.", "This node has sent no requests.");
+    `From this node and its clients. ${caption}`, "This node has sent no requests.");
   drawPanel("maps", view.maps.map(mapRow), "This node's copies.", "This node has no shared maps.");
-  drawPanel("topics", topics.map(topicRow), "Messages per second on this node.",
+  drawPanel("topics", topics.map(topicRow),
+    "The last 10 seconds. Unreadable messages are received but not delivered.",
     "No messages in the last minute.");
 }
 
