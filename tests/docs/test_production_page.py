@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 import shutil
 import socket
 import subprocess
@@ -17,7 +18,10 @@ from tests.rigs.waiting import SPARE_HOST, WAIT_S
 
 PAGE = blocks(ROOT / "docs" / "production.md")
 ALERTS = ROOT / "deploy" / "monitoring" / "alerts.yaml"
-API_PORTS = ("7946", "7947", "7948", "9464", "9465", "9466")
+PORTS = ("7946", "7947", "7948", "9464", "9465", "9466", "7970", "7971", "9490", "9491")
+KEY_WARNING = "no reader has fetched the key"
+# These checks depend on the machine, and not on the recipe.
+HOST_CHECKS = {"clock", "open files", "receive buffer", "send buffer"}
 # Without a state, this also matches an alert that is still pending.
 MISSING = 'ALERTS{alertname="PlumtreePublisherMissing"}'
 
@@ -35,9 +39,23 @@ def consecutive_ports(count):
             return ports
 
 
+def check_against_checklist(runner, folder):
+    checklist = (
+        (ROOT / "docs" / "deployment.md").read_text().partition("## Production checklist")[2]
+    )
+    for service in ("api", "billing"):
+        command = f"set -a; . ./common.env; . ./{service}.env; plumtree-quic config check --json"
+        runner.run(Block("bash", f"{command} > check.json", "", 0))
+        findings = json.loads((folder / "check.json").read_text())["findings"]
+        warnings = {each["check"] for each in findings if each["verdict"] != "pass"} - HOST_CHECKS
+        assert "seed" in warnings
+        assert [name for name in warnings if f"`{name}` warning" not in checklist] == []
+        assert (folder / "state" / service / "security.log").exists()
+
+
 async def check_monitoring(runner, folder, spare_port):
     (job,) = yaml.safe_load((folder / "prometheus.yaml").read_text())["scrape_configs"]
-    targets = job["static_configs"][0]["targets"]
+    targets = [target for config in job["static_configs"] for target in config["targets"]]
 
     def shell(command):
         runner.run(Block("bash", command, "", 0))
@@ -49,8 +67,9 @@ async def check_monitoring(runner, folder, spare_port):
                 while not await server.query(expression):
                     await asyncio.sleep(0.3)
 
-        await until("count(plumtree_health_status) == 3 and sum(plumtree_kept_group_pending) == 0")
+        await until("count(plumtree_health_status) == 4 and sum(plumtree_kept_group_pending) == 0")
         await until(f'up{{instance="{targets[2]}"}} == 1')  # the reload has used the spare port
+        runner.run(Block("text", "", "Ctrl-C in billing-2", 0))
         runner.run(Block("text", "billed", "Ctrl-C in billing", 0))
         shell(f"plumtree-quic publish --state-dir state/api/{spare_port} --topic charges order-2")
         await until('sum(plumtree:waiting_jobs{outbox!=""}) == 1')
@@ -65,7 +84,9 @@ async def check_monitoring(runner, folder, spare_port):
             "set -a; . ./common.env; . ./api.env; PLUMTREE_SHUTDOWN_TIMEOUT=1s "
             f"plumtree-quic node --http-probes {targets[3]}",
         )
-        await until(f'plumtree:waiting_jobs{{instance="{targets[3]}"}} unless on () {MISSING}')
+        # Because billing stopped first, the charge that it finished is not pending again.
+        adopted = f'plumtree:waiting_jobs{{instance="{targets[3]}"}} == 1'
+        await until(f"{adopted} unless on () {MISSING}")
         assert await server.rule_problems() == []
 
 
@@ -73,10 +94,13 @@ async def check_monitoring(runner, folder, spare_port):
 @needs_prometheus
 def test_recipe_survives_a_reload_and_alerts_on_stranded_charges(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    ports = dict(zip(API_PORTS, consecutive_ports(len(API_PORTS)), strict=True))
+    ports = dict(zip(PORTS, consecutive_ports(len(PORTS)), strict=True))
     with PageRunner(tmp_path, ports) as runner:
         for block in PAGE:
             runner.run(block)
+        assert f"`{KEY_WARNING}`" in (ROOT / "docs" / "production.md").read_text()
+        runner.run(Block("text", KEY_WARNING, "shown by api", 0))
         shutil.copy(ALERTS, tmp_path)
         subprocess.run(["promtool", "check", "config", "prometheus.yaml"], check=True)
         asyncio.run(check_monitoring(runner, tmp_path, ports["7948"]))
+        check_against_checklist(runner, tmp_path)
