@@ -565,4 +565,4 @@ groups:
         annotations:
           runbook: docs/monitoring.md#plumtreepublishermissing
           summary: "{{ $labels.instance }} is gone, with unfinished jobs for group {{ $labels.group }}: {{ $value }}"
-          description: "Start a node on its state directory. Do not delete its volume."
+          description: "Keep its volume, and start a node on its state directory with storage.enabled=true."

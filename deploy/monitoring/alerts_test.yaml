@@ -1046,7 +1046,7 @@ tests:
             exp_annotations:
               runbook: docs/monitoring.md#plumtreepublishermissing
               summary: "a is gone, with unfinished jobs for group billing: 101"
-              description: "Start a node on its state directory. Do not delete its volume."
+              description: "Keep its volume, and start a node on its state directory with storage.enabled=true."
       - eval_time: 70m
         alertname: PlumtreePublisherMissing
         exp_alerts:
@@ -1054,7 +1054,7 @@ tests:
             exp_annotations:
               runbook: docs/monitoring.md#plumtreepublishermissing
               summary: "a is gone, with unfinished jobs for group billing: 101"
-              description: "Start a node on its state directory. Do not delete its volume."
+              description: "Keep its volume, and start a node on its state directory with storage.enabled=true."
 
   - name: a publisher returns with its backlog and new labels, and only its last name fires
     interval: 1m
@@ -1083,7 +1083,7 @@ tests:
             exp_annotations:
               runbook: docs/monitoring.md#plumtreepublishermissing
               summary: "b is gone, with unfinished jobs for group billing: 70"
-              description: "Start a node on its state directory. Do not delete its volume."
+              description: "Keep its volume, and start a node on its state directory with storage.enabled=true."
 
   - name: a sibling clears the alert only by adopting the work, and for good
     interval: 1m
@@ -1106,7 +1106,7 @@ tests:
             exp_annotations:
               runbook: docs/monitoring.md#plumtreepublishermissing
               summary: "a is gone, with unfinished jobs for group billing: 101"
-              description: "Start a node on its state directory. Do not delete its volume."
+              description: "Keep its volume, and start a node on its state directory with storage.enabled=true."
       - eval_time: 10m
         alertname: PlumtreePublisherMissing
         exp_alerts: []
@@ -1135,7 +1135,7 @@ tests:
             exp_annotations:
               runbook: docs/monitoring.md#plumtreepublishermissing
               summary: "a is gone, with unfinished jobs for group billing: 101"
-              description: "Start a node on its state directory. Do not delete its volume."
+              description: "Keep its volume, and start a node on its state directory with storage.enabled=true."
 
   - name: a publisher without an outbox ID is recognized by its instance label
     interval: 1m
@@ -1154,7 +1154,7 @@ tests:
             exp_annotations:
               runbook: docs/monitoring.md#plumtreepublishermissing
               summary: "a is gone, with unfinished jobs for group billing: 101"
-              description: "Start a node on its state directory. Do not delete its volume."
+              description: "Keep its volume, and start a node on its state directory with storage.enabled=true."
       - eval_time: 10m
         alertname: PlumtreePublisherMissing
         exp_alerts: []
@@ -1213,9 +1213,9 @@ tests:
             exp_annotations:
               runbook: docs/monitoring.md#plumtreepublishermissing
               summary: "backlog is gone, with unfinished jobs for group billing: 50"
-              description: "Start a node on its state directory. Do not delete its volume."
+              description: "Keep its volume, and start a node on its state directory with storage.enabled=true."
           - exp_labels: {severity: critical, job: c, instance: failed, group: billing}
             exp_annotations:
               runbook: docs/monitoring.md#plumtreepublishermissing
               summary: "failed is gone, with unfinished jobs for group billing: 3"
-              description: "Start a node on its state directory. Do not delete its volume."
+              description: "Keep its volume, and start a node on its state directory with storage.enabled=true."
