@@ -93,11 +93,11 @@ groups:
       # begin when the problem is over. The alerts on these rules wait with `min_over_time` and
       # `offset` instead, and begin only if the last minute is above the threshold too. `ALERTS` keeps
       # them firing between infrequent failures. The last minute is a difference, because increase()
-      # needs two scrapes in its window.
+      # needs two scrapes in its window. An idle window is 0, because `min_over_time` skips NaN.
       - record: plumtree:subscriber_failed:ratio5m
         expr: >-
           sum by (job, subscriber, group) (plumtree:subscriber_failed:increase5m)
-          / sum by (job, subscriber, group) (plumtree:subscriber_calls:increase5m)
+          / clamp_min(sum by (job, subscriber, group) (plumtree:subscriber_calls:increase5m), 1e-9)
       - record: plumtree:subscriber_failed:ratio1m
         expr: >-
           sum by (job, subscriber, group) (
@@ -110,7 +110,7 @@ groups:
       - record: plumtree:handler_failed:ratio5m
         expr: >-
           sum by (job, handler) (plumtree:handler_failed:increase5m{reason!="unanswered"})
-          / sum by (job, handler) (plumtree:handler_calls:increase5m)
+          / clamp_min(sum by (job, handler) (plumtree:handler_calls:increase5m), 1e-9)
       - record: plumtree:handler_failed:ratio1m
         expr: >-
           sum by (job, handler) (
@@ -123,7 +123,7 @@ groups:
       - record: plumtree:request_failed:ratio5m
         expr: >-
           sum by (job, handler) (plumtree:request_failed:increase5m{reason!~"error|canceled"})
-          / sum by (job, handler) (plumtree:request_calls:increase5m)
+          / clamp_min(sum by (job, handler) (plumtree:request_calls:increase5m), 1e-9)
       - record: plumtree:request_failed:ratio1m
         expr: >-
           sum by (job, handler) (
@@ -134,7 +134,9 @@ groups:
             or plumtree_request_duration_seconds_count
           )
       - record: plumtree:delivery_latency:p99_5m
-        expr: histogram_quantile(0.99, sum by (job, le) (rate(plumtree_delivery_latency_seconds_bucket[5m])))
+        expr: >-
+          histogram_quantile(0.99, sum by (job, le) (rate(plumtree_delivery_latency_seconds_bucket[5m]))) >= 0
+          or 0 * group by (job) (plumtree_delivery_latency_seconds_bucket)
       - record: plumtree:delivery_latency:p99_1m
         expr: >-
           histogram_quantile(0.99, sum by (job, le) (
@@ -143,7 +145,7 @@ groups:
       - record: plumtree:duplicates:ratio10m
         expr: >-
           sum by (job) (rate(plumtree_messages_duplicate_total[10m]))
-          / sum by (job) (rate(plumtree_messages_received_total[10m]))
+          / clamp_min(sum by (job) (rate(plumtree_messages_received_total[10m])), 1e-9)
       - record: plumtree:duplicates:ratio1m
         expr: >-
           sum by (job) (plumtree_messages_duplicate_total - plumtree_messages_duplicate_total offset 1m >= 0)

@@ -204,3 +204,12 @@ def test_separate_outages_do_not_add_up(check):
     alert = "PlumtreeSubscriberFailing"
     cycle = lasting(1.5, 0, 100) + lasting(6.5, 100, 0)
     check(alert, counters(alert, cycle * 4), {"any": False})
+
+
+@pytest.mark.parametrize(
+    "alert", ["PlumtreeSubscriberFailing", "PlumtreeHandlerFailing", "PlumtreeSlowDelivery"]
+)
+def test_isolated_failures_with_idle_time_between_them_do_not_fire(check, alert):
+    wait, *_ = RATIOS[alert]
+    cycle = [(0, 1), *lasting(wait + 2.75, 0, 0)]
+    check(alert, counters(alert, cycle * 3), {"any": False})
