@@ -109,7 +109,7 @@ class Offers:
             took_bundles=took_bundles,
             shape=self._shape_for(keeper, is_named=is_named) if offer.is_greeting else None,
         )
-        self.results.on_answered(offer)
+        self.results.on_answered(keeper, offer)
         if bucket.level < bucket.burst / 2:
             answer = attrs.evolve(answer, room=0)  # a rejected call would make it start over
         self._wake()

@@ -111,9 +111,8 @@ class SkippedJobs:
         for key, publisher in list(self._publishers.items()):
             identity = publisher.node_id.identity
             if self._is_overdue(key, publisher, backlog, now) and identity not in warned:
-                if not self._has_adopter(publisher.node_id):
-                    warned.add(identity)
-                    self._warn(publisher)
+                warned.add(identity)
+                self._log(publisher)
                 publisher.unexplained.clear()
                 publisher.is_truncated = False
             is_passed = publisher.last is None or backlog.has_received(*publisher.last)
@@ -137,9 +136,9 @@ class SkippedJobs:
         return bool(publisher.unexplained) and now >= news_at + WARNING_DELAY_S
 
     def _has_adopter(self, publisher: NodeId) -> bool:
-        """Whether another worker of the same host runs, which adopts any unfinished jobs.
+        """Whether another worker of the same host runs, which normally adopts unfinished jobs.
 
-        It says nothing about an empty outbox, and each reload of a web server leaves one behind.
+        It reports nothing for an empty outbox, and each reload of a web server leaves one behind.
         With instance="auto", the names of such workers differ only in the port.
         """
         host = publisher.rpartition("-")[0]
@@ -152,11 +151,12 @@ class SkippedJobs:
             for each in self._driver.members
         )
 
-    def _warn(self, publisher: _Publisher) -> None:
+    def _log(self, publisher: _Publisher) -> None:
         count = publisher.unexplained.size()
-        logger.warning(
-            "group %r has left %s%d jobs to %s, which has neither offered them nor reported them "
-            "as finished; any unfinished ones wait until it runs again with its store",
+        logger.log(
+            logging.INFO if self._has_adopter(publisher.node_id) else logging.WARNING,
+            "group %r skipped %s%d jobs from %s, which has neither offered them again nor reported "
+            "them as finished; any unfinished ones wait until it runs again with its store",
             *(self._group, "at least " if publisher.is_truncated else "", count, publisher.node_id),
             extra={"event": "group.left_to_publisher", "peer": publisher.node_id, "count": count},
         )

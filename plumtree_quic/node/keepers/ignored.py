@@ -20,7 +20,7 @@ logger = logging.getLogger("plumtree_quic")
 
 # Long enough for a sibling to restart, or for another to adopt its work.
 CHECK_INTERVAL_S = 30.0
-_ADVICE = "keep the directory, and restart the node with storage.enabled=true and without store="
+_ADVICE = "keep the directory, and restart the node with storage.enabled=true to use its store"
 
 
 @attrs.define(eq=False, repr=False)

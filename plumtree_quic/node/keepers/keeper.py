@@ -8,7 +8,7 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import partial
 from math import inf
 from typing import Any
@@ -197,14 +197,19 @@ class Keeper:
         for key, function in work.items():
             if key not in self._tasks:
                 self._tasks[key] = SupervisedTask("keeper", function)
-        for group in changed:
+        self._wake_all(changed, since=now)
+
+    def _wake_all(self, groups: Iterable[KeptGroup], since: float) -> None:
+        for group in groups:
+            # Otherwise, only the target would know that this keeper gets those instances' results.
+            if self._own.has_former_ids:
+                group.introduce(since)
             self.wake(group)
 
     def on_adopted(self) -> None:
         """Note that the ledgers have the work of another instance."""
         self._update()
-        for group in self.directory.groups:
-            self.wake(group)
+        self._wake_all(self.directory.groups, since=-inf)
 
     def _on_group_removed(self) -> None:
         if self.holdings.outbox is not None:

@@ -66,6 +66,11 @@ class OwnStreams:
         self._saved.save_node_ids(self._publishers.values())
 
     @property
+    def has_former_ids(self) -> bool:
+        """Whether the store has messages of another instance name."""
+        return bool(self._former_ids)
+
+    @property
     def fits_in_offer(self) -> bool:
         """Whether an offer can list all former IDs."""
         return len(self._former_ids) <= MAX_FORMER_IDS
@@ -79,6 +84,7 @@ class OwnStreams:
             (each.stream[0] for each in offer.questions),
             (stream[0] for stream, _ in (*offer.done, *offer.barriers)),
             (mark.stream[0] for mark, _ in offer.marks),
+            reversed(self._former_ids),  # the most recently adopted
         )
         ids = dict.fromkeys(filter(None, map(self._former_ids.get, origins)))
         return tuple(islice(ids, MAX_FORMER_IDS))

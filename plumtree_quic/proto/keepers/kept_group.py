@@ -178,7 +178,7 @@ class KeptGroup:
     others: OtherKeepers = attrs.field(factory=OtherKeepers)
     uncovered_streams: list[Process] = attrs.field(factory=list)
     _visit: _Visit | None = None
-    # The earlier targets that still hold back messages for this keeper.
+    # The earlier targets that still hold back messages for this keeper. See also `introduce`.
     _unlifted: dict[Process, None] = attrs.field(factory=dict)
     _failing_since: float = inf
     # What the replicas held, and the other keepers claimed, when this node left.
@@ -352,6 +352,12 @@ class KeptGroup:
             marks=() if visit.is_greeted else ledger.worst_marks(),
         )
         return visit.offer
+
+    def introduce(self, since: float) -> None:
+        """Make `take_lifts` send an empty offer to the replicas that were added since this time."""
+        self._unlifted |= {
+            key: None for key, each in self.replicas.items() if each.added_at >= since
+        }
 
     def take_lifts(self) -> list[tuple[Process, NodeId, Offer]]:
         """Return the calls that lift the barriers at earlier targets, once they are not needed.

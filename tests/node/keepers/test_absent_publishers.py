@@ -49,7 +49,7 @@ async def test_replica_warns_once_of_jobs_that_nobody_accounts_for(
         assert logged(caplog, LEFT) == []
         await asyncio.sleep(SETTLED_S)
         (warning,) = logged(caplog, LEFT)
-        assert f"group 'g' has left {FINISHED + PENDING} jobs to {web.id}, " in warning
+        assert f"group 'g' skipped {FINISHED + PENDING} jobs from {web.id}, " in warning
         assert (problems(worker.node), +shop.losses, len(shop.calls)) == ("", {}, FINISHED)
         await shop.start(1, topics=topic)
         await asyncio.sleep(5)
@@ -124,12 +124,13 @@ async def test_instance_with_another_disk_does_not_hide_the_jobs(tmp_path, caplo
 
 
 @pytest.mark.parametrize(
-    ("name", "is_quiet"), [("h1-7947", True), ("h2-7947", False), ("h1", False)]
+    ("name", "level"), [("h1-7947", "INFO"), ("h2-7947", "WARNING"), ("h1", "WARNING")]
 )
 @virtual
 async def test_unused_worker_port_after_a_reload_causes_no_warning(
-    tmp_path, caplog, monkeypatch, name, is_quiet
+    tmp_path, caplog, monkeypatch, name, level
 ):
+    caplog.set_level("INFO", "plumtree_quic")
     # Simulated nodes do not derive their names from their addresses.
     monkeypatch.setattr(skipped, "instance_from_address", lambda _: "h1-7946")
     async with new_shop(tmp_path) as shop:
@@ -139,7 +140,8 @@ async def test_unused_worker_port_after_a_reload_causes_no_warning(
         web = await shop.open("web#h1-7946", store=Disk())
         web.keep_for("g", topics="orders", replicas="/node/billing")
         await asyncio.sleep(SETTLED_S)
-        assert (logged(caplog, LEFT) == []) == is_quiet
+        records = [each for each in caplog.records if getattr(each, "event", "") == LEFT]
+        assert [each.levelname for each in records] == [level]
 
 
 @virtual
@@ -248,20 +250,24 @@ async def test_results_that_a_keeper_has_learned_cause_no_warning(
             await asyncio.sleep(ADOPTED_S)
             await stop(web)
         await asyncio.sleep(5)
-        while shop.replicas:
-            await shop.stop(shop.replicas[0])
+        await shop.stop()  # together, so that each is among the last
         assert logged(caplog, UNSAVED) == []
 
 
+@pytest.mark.parametrize("replica_count", [1, 3])
 @virtual
-async def test_only_replica_sees_that_another_instance_lacks_the_results(tmp_path, caplog):
+async def test_instance_with_another_disk_does_not_save_the_results(
+    tmp_path, caplog, replica_count
+):
     async with new_shop(tmp_path) as shop:
-        await shop.open("web#other", store=Disk())
+        other = await shop.open("web#other", store=Disk())
+        other.keep_for("g", topics="orders", replicas="/node/billing")
         web = await shop.start(1)
-        await begin_backlog(shop, web, 1)
+        await begin_backlog(shop, web, replica_count)
         await stop(web)
         await finish_backlog(shop)
-        await shop.stop()
+        while shop.replicas:
+            await shop.stop(shop.replicas[0])
         assert len(logged(caplog, UNSAVED)) == 1
 
 
