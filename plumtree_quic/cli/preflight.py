@@ -682,10 +682,11 @@ def _dial_seed(
     if attempt.is_established:
         # An RTT sample includes the peer's processing time, so take the minimum of three.
         redials = [handshake(attempt.address, family) for _ in range(2)]
-        rtt_s = min(
-            sample.link.path().rtt_s for sample in (attempt, *redials) if sample.is_established
-        )
-        message = f"{seed} is {attempt.link.peer} and accepts us; round trip {rtt_s * 1000:.1f} ms"
+        samples = [each.link.path().rtt_s for each in (attempt, *redials) if each.is_established]
+        rtt_s = min(filter(None, samples), default=None)  # a link without a sample reports 0
+        message = f"{seed} is {attempt.link.peer} and accepts us"
+        if rtt_s is not None:
+            message += f"; round trip {rtt_s * 1000:.1f} ms"
         return _passed(check, message), rtt_s
     if attempt.response is not DialResponse.ANSWERED:
         message, fix = explain_no_response(attempt, timeout_s)

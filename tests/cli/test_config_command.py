@@ -13,6 +13,7 @@ import sys
 import tempfile
 from collections import defaultdict
 from pathlib import Path
+from types import SimpleNamespace
 
 import click
 import pytest
@@ -22,6 +23,7 @@ from cryptography.hazmat.primitives import hashes
 from plumtree_quic import ConfigError, Node, PlumtreeConfig, QuicConfig
 from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.admin.http import HttpServer
+from plumtree_quic.cli import preflight
 from plumtree_quic.cli.main import run
 from plumtree_quic.cli.preflight import Finding, Severity, check_clock, check_socket_buffers
 from plumtree_quic.config import StorageConfig
@@ -573,6 +575,26 @@ async def test_timeouts_are_checked_against_the_seed_round_trip_time(capsys):
     assert "graft_timeout is 200 ms" in graft[1]
     assert (probe[0], announce[0]) == ("warning", "warning")
     assert wan["timeouts"][0][0] == "pass"
+
+
+@pytest.mark.parametrize(("samples", "verdict"), [((0, 0.001, 0), "pass"), ((0, 0, 0), "warning")])
+async def test_handshake_without_a_round_trip_sample_is_ignored(
+    capsys, monkeypatch, samples, verdict
+):
+    real_dial, remaining = preflight.dial, iter(samples)
+
+    def dial(*arguments, **options):
+        attempt = real_dial(*arguments, **options)
+        path = SimpleNamespace(rtt_s=next(remaining))
+        link = SimpleNamespace(peer=attempt.link.peer, path=lambda: path)
+        return SimpleNamespace(
+            response=attempt.response, address=attempt.address, is_established=True, link=link
+        )
+
+    monkeypatch.setattr(preflight, "dial", dial)
+    async with node_of() as node:
+        findings = await asyncio.to_thread(run_check, capsys, "--seed", node.address)
+    assert (findings["seed"][0][0], findings["timeouts"][0][0]) == ("pass", verdict)
 
 
 class DelayingProxy:
