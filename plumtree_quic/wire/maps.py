@@ -16,7 +16,7 @@ key and the version in its headers.
 
 import re
 import struct
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 import attrs
 
@@ -103,17 +103,43 @@ def _read_attribution(data: bytes) -> Attribution:
     return Attribution(author, audience, read_integer(stamp, 0, _MAX_STAMP))
 
 
+class MapEncoder:
+    """Encodes entries with their attributions, reusing those that earlier calls have encoded."""
+
+    def __init__(self) -> None:
+        self._cache: dict[str, tuple[MapEntry, bytes, bytes]] = {}  # (entry, its key, all of it)
+
+    def pack(self, items: Collection[tuple[str, MapEntry]], attributions: Attributions) -> bytes:
+        """Return the attributed entries."""
+        cache = self._cache
+        # What follows the key in the first entry of a pair, once its attribution has appeared.
+        references = {UNKNOWN: b""}
+        previous = UNKNOWN
+        reference: bytes | None = b""
+        body = bytearray()
+        for key, entry in items:
+            cached = cache.get(key)
+            if cached is None or cached[0] is not entry:
+                packed = pack_items([(key, entry)])
+                cached = cache[key] = (entry, packed[: 1 + packed[0]], packed)
+            if (attribution := attributions.get(key, UNKNOWN)) is not previous:
+                previous = attribution
+                reference = references.get(attribution)
+            if reference:
+                body += cached[1] + reference
+            elif reference is None:
+                index = len(references) - 1
+                body += pack_items([(key, MapEntry(index, False, _pack_attribution(attribution)))])
+                reference = references[attribution] = varint(index) + varint(1)  # an empty value
+            body += cached[2]
+        if len(cache) > len(items):  # tombstones have been evicted
+            self._cache = {key: cache[key] for key, _ in items}
+        return bytes(body)
+
+
 def pack_attributed(items: MapItems, attributions: Attributions) -> bytes:
     """Encode entries with their attributions."""
-    indexes: dict[Attribution, int] = {}
-    records = []
-    for key, entry in items:
-        if (attribution := attributions.get(key, UNKNOWN)) != UNKNOWN:
-            encoded = b"" if attribution in indexes else _pack_attribution(attribution)
-            index = indexes.setdefault(attribution, len(indexes))
-            records.append((key, MapEntry(index, False, encoded)))
-        records.append((key, entry))
-    return pack_items(records)
+    return MapEncoder().pack(items, attributions)
 
 
 def read_attributed(data: bytes, offset: int = 0) -> tuple[MapItems, Attributions]:

@@ -15,10 +15,10 @@ import attrs
 
 from plumtree_quic.concurrency.threads import in_thread
 from plumtree_quic.errors import StoreError, WireError
-from plumtree_quic.messages.maps import Attributions, MapItems
+from plumtree_quic.messages.maps import Attributions, MapEntry
 from plumtree_quic.node.state_dir import is_damage, read_file, write_atomically
 from plumtree_quic.proto.maps.state import MapState
-from plumtree_quic.wire.maps import pack_attributed, read_attributed
+from plumtree_quic.wire.maps import MapEncoder, read_attributed
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -32,8 +32,10 @@ def _header(body: bytes) -> bytes:
     return b"%b %b" % (_FORMAT, hashlib.sha256(body).hexdigest().encode())
 
 
-def _write(path: Path, items: MapItems, attributions: Attributions) -> OSError | None:
-    body = pack_attributed(items, attributions)
+def _write(
+    path: Path, encoder: MapEncoder, entries: dict[str, MapEntry], attributions: Attributions
+) -> OSError | None:
+    body = encoder.pack(entries.items(), attributions)
     try:
         write_atomically(path, b"%b\n%b" % (_header(body), body))
     except OSError as error:
@@ -48,6 +50,7 @@ class MapFile:
     _path: Path
     _state: MapState
     error: str = ""
+    _encoder: MapEncoder = attrs.field(factory=MapEncoder)
     _saved_revision: int = -1
     _writing: asyncio.Future[OSError | None] | None = None
 
@@ -105,8 +108,9 @@ class MapFile:
     def start_saving(self) -> asyncio.Future[OSError | None]:
         """Write the copy in a thread, or return the write that is already in progress."""
         if self._writing is None:
-            items = list(self._state.entries.items())
-            write = partial(_write, self._path, items, self._state.attributions.copy())
+            entries = self._state.entries.copy()
+            attributions = self._state.attributions.copy()
+            write = partial(_write, self._path, self._encoder, entries, attributions)
             self._writing = in_thread(write, "map-writer")
             self._writing.add_done_callback(partial(self._on_written, self._state.revision))
         return self._writing

@@ -1,0 +1,45 @@
+"""The encoder of map files reuses its work, and never writes a stale entry."""
+
+import random
+
+from plumtree_quic import NodeId
+from plumtree_quic.messages.keys import Audience
+from plumtree_quic.messages.maps import UNKNOWN, Attribution
+from plumtree_quic.node.maps.file import MapFile
+from plumtree_quic.proto.maps.state import MapState
+from plumtree_quic.wire import maps
+
+AUTHORS = [UNKNOWN, *(Attribution(NodeId(f"spiffe://test/{name}")) for name in "abc")]
+
+
+def test_every_kind_of_change_is_encoded(monkeypatch):
+    monkeypatch.setattr("plumtree_quic.proto.maps.state.MAX_TOMBSTONES", 3)
+    rng = random.Random(1)
+    state = MapState()
+    encoder = maps.MapEncoder()
+    for now in range(1_000, 500_000, 1_000):
+        key = f"clé{rng.randrange(20)}"
+        if key in state.entries and rng.random() < 0.2:
+            state.set_audience(key, Audience((f"/{now}",), ()), now)
+        else:
+            state.write({key: rng.choice([None, b"", rng.randbytes(70)])}, now, rng.choice(AUTHORS))
+        body = encoder.pack(state.entries.items(), state.attributions)
+        known = {key: each for key, each in state.attributions.items() if each != UNKNOWN}
+        assert maps.read_attributed(body) == (list(state.entries.items()), known)
+        assert encoder._cache.keys() == state.entries.keys()
+
+
+async def test_saving_encodes_only_the_changed_entry(monkeypatch, tmp_path):
+    state = MapState()
+    file = MapFile(tmp_path / "flags.map", state)
+    state.write({str(number): b"old" for number in range(100)}, 1_000)
+    await file.save()
+    encoded = []
+    pack = maps.pack_items
+    monkeypatch.setattr(maps, "pack_items", lambda items: encoded.extend(items) or pack(items))
+    changed = state.write({"7": b"new"}, 2_000)
+    await file.save()
+    assert encoded == changed
+    loaded = MapState()
+    assert MapFile(tmp_path / "flags.map", loaded).load()
+    assert loaded.entries == state.entries
