@@ -51,6 +51,8 @@ def check_private_patterns(label: str, patterns: Iterable[str], noun: str = "top
 
 def lint_policy_pattern(pattern: str, noun: str) -> str:
     """Like `lint_pattern`, but also check each character. `noun` is "topic" or "handler"."""
+    if _HANDLER_PATTERN.fullmatch(pattern) and _PLAIN_PATTERN.fullmatch(pattern):
+        return ""  # a large policy has thousands of these, and is reloaded on the event loop
     for char in _DOT_IN_WORD.sub("", _SCRIPT_MODIFIERS.sub("", pattern)):
         if _is_deceptive(char):
             return (

@@ -5,6 +5,7 @@
 
 import re
 from collections.abc import Sequence
+from itertools import filterfalse
 from typing import Any
 
 from plumtree_quic.config.arguments import MAX_TOPIC_BYTES, check_string
@@ -21,8 +22,10 @@ from plumtree_quic.security.rules import (
 )
 
 MAX_POLICY_BYTES = 1 << 20
-MAX_RULES = 256
+MAX_RULES = 1_024
 """The limit on allow rules and, separately, on deny rules."""
+MAX_LEGACY_RULES = 256
+"""That limit in releases before 0.7.0."""
 MAX_PATTERNS = 1_024
 """The limit on patterns per list."""
 MAX_DENY_ENTRIES = 10_000
@@ -30,6 +33,8 @@ MAX_DENY_ENTRIES = 10_000
 MAX_ENTRY_LENGTH = 4_096
 
 _PRIVATE_LISTS = ("private_topics", "private_handlers")
+# Obviously valid patterns skip the slower checks.
+_PLAIN_IDENTITY = re.compile(r"(/[A-Za-z0-9_*-]{1,63})+")
 
 
 class UnmatchablePattern(Diagnostic):
@@ -111,7 +116,7 @@ def _parse_rules(
     if not isinstance(tables, list) or not all(isinstance(table, dict) for table in tables):
         raise ConfigError(f"{label} is not a list of rules; write [[{kind}]]")
     if len(tables) > MAX_RULES:
-        raise ConfigError(f"{label} has {len(tables)} rules; the limit is {MAX_RULES}")
+        raise ConfigError(f"{label} has {len(tables):,} rules; the limit is {MAX_RULES:,}")
     return tuple(
         _parse_rule(table, f"{label}[{number}]", warnings, is_deny=kind == "deny")
         for number, table in enumerate(tables)
@@ -124,7 +129,7 @@ def _parse_rule(table: dict[str, Any], label: str, warnings: list[str], *, is_de
         if not table.get(key):
             raise ConfigError(f"{label} has no {key}")
     identities = _parse_strings(table["identities"], f"{label}.identities")
-    for pattern in identities:
+    for pattern in filterfalse(_PLAIN_IDENTITY.fullmatch, identities):
         prefix = f"{label}.identities: {quote(pattern)}"
         if not pattern.startswith("/"):
             path = "/" + pattern.removeprefix("spiffe://").partition("/")[2]

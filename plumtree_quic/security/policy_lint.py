@@ -1,7 +1,9 @@
 """Finds valid policy rules that do not mean what they appear to mean."""
 
 import functools
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 
 from plumtree_quic.config.pattern_lint import lint_policy_pattern
 from plumtree_quic.config.patterns import PatternTree, compile_patterns
@@ -34,7 +36,7 @@ def lint_rules(
                 warnings += _public_topics(rule, label, private_topics)
             if kind == "allow":
                 warnings += _public_handlers(rule, label, private_handlers)
-                warnings += _ineffective_limits(rule, label, grants)
+                warnings += _ineffective_limits(rule, number, label, grants)
             else:
                 warnings += _partial_globstars(rule, label)
             yield from map(MisleadingRule, warnings)
@@ -105,15 +107,17 @@ def _partial_globstars(rule: Rule, label: str) -> Iterator[str]:
             )
 
 
-def _ineffective_limits(rule: Rule, label: str, grants: "_GrantIndex") -> Iterator[str]:
+def _ineffective_limits(
+    rule: Rule, number: int, label: str, grants: "_GrantIndex"
+) -> Iterator[str]:
     """Report a rule that looks like a restriction, although wider rules grant all that it lists."""
     limits = _limits(rule)
     if not limits:
         return
     actions = _named_actions(rule)
-    wider = [grants.find_wider(rule, action) for action in actions]
+    wider = [grants.find_wider(number, action) for action in actions]
     if wider and None not in wider:
-        others = " and ".join(f"allow[{number}]" for number in dict.fromkeys(wider))
+        others = " and ".join(f"allow[{each}]" for each in dict.fromkeys(wider))
         yield (
             f"{label} does not restrict {_join(actions)} to its identities and {limits}, because "
             f"allow rules add up and more is granted by {others}; narrow {others}, or remove the "
@@ -127,40 +131,61 @@ class _GrantIndex:
     def __init__(self, rules: Iterable[Rule]) -> None:
         self._rules = tuple(rules)
         self._compile = functools.cache(compile_patterns)
+        self._find = functools.cache(_find_covering)
+        self.find_wider = functools.cache(self._find_wider)
         self._by_identity: PatternTree[int] = PatternTree("/")
-        self._by_name: PatternTree[int] = PatternTree()
+        self._by_name: defaultdict[str, PatternTree[int]] = defaultdict(PatternTree)  # by action
         for number, rule in enumerate(self._rules):
             for pattern in rule.identities:
                 self._by_identity.add(pattern, number)
-            for pattern in {
-                each for action in _named_actions(rule) for each in _names(rule, action)
-            }:
-                self._by_name.add(pattern, number)
+            for action in _named_actions(rule):
+                for pattern in _names(rule, action):
+                    self._by_name[action].add(pattern, number)
 
-    def find_wider(self, rule: Rule, action: str) -> int | None:
-        """Return the number of a rule that grants `action` wherever `rule` does, and beyond."""
+    def _find_wider(self, number: int, action: str) -> int | None:
+        """Return the first rule that grants `action` wherever this one does, and beyond."""
+        rule = self._rules[number]
         if not _names(rule, action):
             return None
-        # A pattern matches its own text, so a wider rule must match that text too.
-        candidates = set(range(len(self._rules))).intersection(
-            *map(self._by_identity.find, rule.identities),
-            *map(self._by_name.find, _names(rule, action)),
-        )
-        for number in sorted(candidates):
-            other = self._rules[number]
-            if other == rule:
+        for candidate in self._candidates(rule.identities, _names(rule, action), action):
+            if candidate == number:
                 continue
-            if self._includes(other, rule, action) and not self._includes(rule, other, action):
-                return number
+            other = self._rules[candidate]
+            if not self._includes(other, rule, action):
+                continue
+            if not self._includes(rule, other, action):
+                return candidate
+            if candidate < number:
+                return self.find_wider(candidate, action)  # equivalent rules have the same answer
         return None
 
-    def _includes(self, outer: Rule, inner: Rule, action: str) -> bool:
-        """Whether `outer` grants `action` for every identity and name that `inner` lists."""
-        return (
-            action in outer.may
-            and all(map(self._compile(tuple(outer.identities), "/").covers, inner.identities))
-            and all(map(self._compile(_names(outer, action)).covers, _names(inner, action)))
+    def _candidates(
+        self, identities: Iterable[str], names: Iterable[str], action: str
+    ) -> list[int]:
+        """Return the rules that may include the one with these patterns, which is among them."""
+        matches = chain(
+            (self._find(self._by_name[action], each, ".") for each in names),
+            (self._find(self._by_identity, each, "/") for each in identities),
         )
+        candidates = next(matches)
+        while len(candidates) > 1 and (match := next(matches, None)) is not None:
+            candidates &= match
+        return sorted(candidates)
+
+    def _includes(self, outer: Rule, inner: Rule, action: str) -> bool:
+        """Whether `outer` lists every identity and name that `inner` does. Both have `action`."""
+        if not self._covers(tuple(outer.identities), inner.identities, "/"):
+            return False
+        return self._covers(_names(outer, action), _names(inner, action), ".")
+
+    def _covers(self, outer: tuple[str, ...], inner: Iterable[str], separator: str) -> bool:
+        return all(each in outer or self._compile(outer, separator).covers(each) for each in inner)
+
+
+def _find_covering(tree: PatternTree[int], pattern: str, separator: str) -> frozenset[int]:
+    """Return the rules that may cover `pattern`, judging by two of the strings that it matches."""
+    segments = (f"*{separator}*" if each == "**" else each for each in pattern.split(separator))
+    return frozenset(tree.find(pattern)).intersection(tree.find(separator.join(segments)))
 
 
 def _names(rule: Rule, action: str) -> tuple[str, ...]:

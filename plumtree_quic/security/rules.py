@@ -1,6 +1,7 @@
 """Allow and deny rules of the authorization policy. policy.py describes the file format."""
 
-from functools import lru_cache
+from collections.abc import Iterable
+from functools import cached_property, lru_cache
 
 import attrs
 
@@ -42,16 +43,28 @@ class Rule:
     topics: tuple[str, ...] | None = None
     ignores_case: bool = False
     handlers: tuple[str, ...] | None = attrs.field(default=None, kw_only=True)
-    _trees: dict[str, PatternTree[bool]] = attrs.field(init=False, eq=False, repr=False)
+    # Compiled on first use, because most rules of a large policy never concern a given node.
+    _trees: dict[str, PatternTree[bool]] = attrs.field(
+        factory=dict, init=False, eq=False, repr=False
+    )
 
-    @_trees.default
-    def _compile(self) -> dict[str, PatternTree[bool]]:
-        trees = {"identities": compile_patterns(self.identities, "/")}
+    def __attrs_post_init__(self) -> None:
+        _ = self._patterns  # before the caller can change a list, or exhaust an iterator
+
+    @cached_property
+    def _patterns(self) -> dict[str, tuple[str, ...]]:
+        """The patterns for "identities", and for each action that is limited to some names."""
+        patterns = {"identities": tuple(self.identities)}
         if self.topics is not None:
-            trees["publish"] = trees["read"] = compile_patterns(self.topics)
+            patterns |= dict.fromkeys(TOPIC_ACTIONS, tuple(self.topics))
         if self.handlers is not None:
-            trees["call"] = trees["serve"] = compile_patterns(self.handlers)
-        return trees
+            patterns |= dict.fromkeys(RPC_ACTIONS, tuple(self.handlers))
+        return patterns
+
+    def _matches(self, key: str, text: str, separator: str) -> bool:
+        if key not in self._trees:
+            self._trees[key] = compile_patterns(self._patterns[key], separator)
+        return bool(self._trees[key].find(text))
 
     def concerns(self, node_id: NodeId, action: str, topic: str | None) -> bool:
         """Whether the rule applies when `node_id` performs `action`.
@@ -59,11 +72,43 @@ class Rule:
         `topic` is the topic or handler name. If it is None, the rule's name patterns are ignored.
         """
         path = node_id.path.lower() if self.ignores_case else node_id.path
-        return self.covers(action, topic) and bool(self._trees["identities"].find(path))
+        return self.covers(action, topic) and self._matches("identities", path, "/")
 
     def covers(self, action: str, topic: str | None) -> bool:
         """Like `concerns`, but for any identity."""
-        name_patterns = self._trees.get(action)
         return action in self.may and (
-            topic is None or name_patterns is None or bool(name_patterns.find(topic))
+            topic is None or action not in self._patterns or self._matches(action, topic, ".")
         )
+
+
+class RuleIndex:
+    """Finds rules without looking at those for other identities or, for readers, other topics."""
+
+    def __init__(self, rules: Iterable[Rule]) -> None:
+        self._rules = tuple(rules)
+        self._by_path: PatternTree[int] = PatternTree("/")
+        self._by_lowercase_path: PatternTree[int] = PatternTree("/")
+        self._by_read_topic: PatternTree[int] = PatternTree()
+        for number, rule in enumerate(self._rules):
+            paths = self._by_lowercase_path if rule.ignores_case else self._by_path
+            for pattern in rule._patterns["identities"]:
+                paths.add(pattern, number)
+            if "read" in rule.may:
+                for pattern in rule._patterns.get("read", ("**",)):
+                    self._by_read_topic.add(pattern, number)
+
+    def first_match(self, node_id: NodeId, action: str, topic: str | None) -> int | None:
+        """Return the number of the first rule that applies. See `Rule.concerns`."""
+        path = node_id.path
+        for number in sorted(self._by_path.find(path) + self._by_lowercase_path.find(path.lower())):
+            if self._rules[number].concerns(node_id, action, topic):
+                return number
+        return None
+
+    def readers(self, topic: str | None) -> set[str]:
+        """Return the identity patterns of the rules about reading `topic`, or any topic."""
+        if topic is None:
+            rules = [rule for rule in self._rules if "read" in rule.may]
+        else:
+            rules = [self._rules[number] for number in self._by_read_topic.find(topic)]
+        return {pattern for rule in rules for pattern in rule.identities}

@@ -511,7 +511,7 @@ def test_ordinary_patterns_cause_no_warning():
     ("text", "expected"),
     [
         (rule("deny", ["publish"], topics=["t"] * 1_025), "1,025 entries; the limit is 1,024"),
-        (rule("deny", ["join"]) * 257, "257 rules; the limit is 256"),
+        (rule("deny", ["join"]) * 1_025, "1,025 rules; the limit is 1,024"),
         (f"[deny_certificates]\nsha256 = {['ab' * 32] * 10_001}", "the limit is 10,000"),
         (rule("deny", ["publish"], topics=["*" * 4_097]), "limit of 4,096 characters"),
         ("#" * (1 << 20), "larger than 1 MiB"),
@@ -522,13 +522,15 @@ def test_exceeded_limit_is_named_in_the_error(text, expected):
     assert expected in error_for(text)
 
 
-def test_largest_policy_compiles_each_pattern_once(monkeypatch):
+def test_large_policy_compiles_each_pattern_once(monkeypatch):
     text = "".join(
         rule(kind, ["publish", "call"], topics=[f"{kind}{n}-*"], handlers=[f"{kind}{n}-*"])
         for kind in ("allow", "deny")
         for n in range(255)
     )
     parsed = private(["**"], text)
+    assert parsed.may_publish(node("/node/web"), ["allow254-first"])
+    assert parsed.may_call(node("/node/web"), "allow254-first")
     monkeypatch.delattr(PatternTree, "add")
     assert parsed.may_publish(node("/node/web"), ["allow254-x"])
     assert parsed.may_call(node("/node/web"), "allow254-x")
