@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from plumtree_quic.node import Node
 from plumtree_quic.node.application import ApplicationStatus
-from plumtree_quic.observe.calls import MAX_NAMES, OTHER, CallStats
+from plumtree_quic.observe.calls import MAX_HANDLER_NAMES, MAX_SUBSCRIBER_NAMES, OTHER, CallStats
 
 LabeledCalls = dict[tuple[str, ...], CallStats]
 
@@ -12,7 +12,9 @@ LabeledCalls = dict[tuple[str, ...], CallStats]
 def handlers(node: Node) -> LabeledCalls:
     """Return the calls of the node's handlers, by (name,)."""
     by_name = ApplicationStatus(node).handlers()
-    return _merge((((name,), stats) for name, stats in by_name.items()), (OTHER,))
+    return _merge(
+        (((name,), stats) for name, stats in by_name.items()), (OTHER,), MAX_HANDLER_NAMES
+    )
 
 
 def requests(node: Node) -> LabeledCalls:
@@ -30,18 +32,18 @@ def subscribers(node: Node) -> LabeledCalls:
     for each in status.subscribers():
         if each.kind in unmeasured:
             unmeasured[each.kind].backlog += each.backlog
-    result = _merge(status.subscriber_calls(), (OTHER, ""))
+    result = _merge(status.subscriber_calls(), (OTHER, ""), MAX_SUBSCRIBER_NAMES)
     for kind, stats in unmeasured.items():
         result[f"({kind}s)", ""] = stats
     return result
 
 
 def _merge(
-    snapshots: Iterable[tuple[tuple[str, ...], CallStats]], other: tuple[str, ...]
+    snapshots: Iterable[tuple[tuple[str, ...], CallStats]], other: tuple[str, ...], limit: int
 ) -> LabeledCalls:
     """Add up equal labels. Snapshots come in registration order, so each one's labels are fixed."""
     result: LabeledCalls = {}
     for labels, stats in snapshots:
-        key = labels if labels in result or len(result) < MAX_NAMES else other
+        key = labels if labels in result or len(result) < limit else other
         result.setdefault(key, CallStats.zero(stats.failed)).add(stats)
     return result

@@ -29,11 +29,12 @@ from plumtree_quic.cli.status_application import application_lines
 from plumtree_quic.cli.status_totals import summarize, summary_lines
 from plumtree_quic.errors import escape
 from plumtree_quic.ids import NodeId
-from plumtree_quic.wire.calls import is_builtin_name
+from plumtree_quic.wire.calls import MAX_HANDLER_LIST_BYTES, is_builtin_name
 
 _HEALTH_COLORS = {"healthy": "green", "degraded": "yellow", "unhealthy": "red"}
 # Console width for piped output, wider than any line.
 _UNLIMITED_WIDTH = 1_000_000
+_HANDLER_EXAMPLES = 3
 
 
 def stdout_console() -> Console:
@@ -112,7 +113,8 @@ def members(state_dir: str, identity: str | None, update_order: bool, as_json: b
     """List the members known to a node.
 
     The "policy" column shows the digest that each member reports for its policy and revocation
-    lists. A rollout is complete when all digests match.
+    lists. A rollout is complete when all digests match. Long lists of handlers are abbreviated,
+    except with --json.
 
     --update-order prints the live members in the best order for a rolling restart, based on this
     node's view. Members that relay the least come first. Each member is ranked by how many other
@@ -145,6 +147,12 @@ def _handlers_of(member: dict[str, Any]) -> list[str]:
     return [name for name in member.get("handlers", ()) if not is_builtin_name(name)]
 
 
+def _format_handlers(names: list[str]) -> str:
+    if len(" ".join(names)) <= MAX_HANDLER_LIST_BYTES:
+        return ", ".join(names)
+    return f"{', '.join(names[:_HANDLER_EXAMPLES])} and {len(names) - _HANDLER_EXAMPLES} more"
+
+
 def _member_table(members: list[dict[str, Any]]) -> Table:
     """Build the member table, omitting optional columns that would be empty."""
     shorten = name_shortener(_id_of(member).identity for member in members)
@@ -170,7 +178,7 @@ def _member_table(members: list[dict[str, Any]]) -> Table:
         if has_policy:
             cells.append(member["policy_digest"][:8] or "-")
         if has_handlers:
-            cells.append(", ".join(_handlers_of(member)))
+            cells.append(_format_handlers(_handlers_of(member)))
         if has_metadata:
             cells.append(_format_metadata(member["data"]))
         _add_row(table, *cells)

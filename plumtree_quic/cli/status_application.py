@@ -16,6 +16,8 @@ _GROUP = (
     "handled here {handled:,}, dropped {total:,}"
 )
 _MAP = "map {name}: keys {keys:,}, bytes {bytes:,}, writers {writers}"
+_MAX_FULL_ROWS = 101  # 100 names and "(other)"
+_BUSIEST_ROWS = 20
 
 
 def application_lines(response: dict[str, Any]) -> Iterator[Text]:
@@ -35,8 +37,8 @@ def application_lines(response: dict[str, Any]) -> Iterator[Text]:
     for name, kept in kept_groups.items():
         counts = f"replicas {kept['replicas']}, {_kept_counts(kept)}"
         yield Text(f"keeping messages for group {name}: {counts}")
-    yield from _call_lines("handler", response.get("handlers", ()))
-    yield from _call_lines("requests to", response.get("requests", ()))
+    yield from _handler_lines("handler", response.get("handlers", ()))
+    yield from _handler_lines("requests to", response.get("requests", ()))
     for shared in response.get("maps", ()):
         line = _MAP.format(**shared)
         yield Text(line if shared["is_ready"] else f"{line} (not loaded yet)")
@@ -51,6 +53,20 @@ def _kept_counts(kept: dict[str, Any]) -> str:
     used = f"{kept['used']:.0%}"
     parts.append(f"outbox {used} full" if is_declared else f"retention used {used}")
     return ", ".join(parts)
+
+
+def _handler_lines(kind: str, rows: list[dict[str, Any]]) -> Iterator[Text]:
+    """Like `_call_lines`, but reduce a long list to the busiest rows and those with a problem."""
+    shown = rows
+    if len(rows) > _MAX_FULL_ROWS:
+        shown = [
+            row
+            for rank, row in enumerate(sorted(rows, key=lambda row: -row["calls"]))
+            if rank < _BUSIEST_ROWS or row["backlog"] or any(row["failed"].values())
+        ]
+    yield from _call_lines(kind, shown)
+    if len(shown) < len(rows):
+        yield Text(f"... and {len(rows) - len(shown)} more without failures; --json lists all")
 
 
 def _call_lines(kind: str, rows: list[dict[str, Any]]) -> Iterator[Text]:

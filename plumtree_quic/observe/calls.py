@@ -9,7 +9,8 @@ from plumtree_quic.observe.histogram import Histogram
 from plumtree_quic.observe.measures import LATENCY_S
 
 # Each name costs about 25 Prometheus series. Further names share OTHER, which is not a valid name.
-MAX_NAMES = 100
+MAX_SUBSCRIBER_NAMES = 100
+MAX_HANDLER_NAMES = 256
 OTHER = "(other)"
 
 HANDLER_REASONS = ("error", "invalid", "unanswered")

@@ -225,7 +225,9 @@ const note = (...children) => element("span", { class: "muted note" }, ...childr
 // The failures of the last minute, by reason. A caller that cancels its request has not failed.
 const failuresOf = (row) => Object.entries(row?.failed ?? {}).filter(([why]) => why in FAILURES);
 const failedCount = (row) => failuresOf(row).reduce((sum, [, count]) => sum + count, 0);
-const failingFirst = (rows) => [...rows].sort((a, b) => failedCount(b) - failedCount(a));
+// Idle rows come last. Sorting by rate would shuffle the others on every update.
+const failingFirst = (rows) => [...rows].sort((a, b) => failedCount(b) - failedCount(a) ||
+  Boolean(b.queued) - Boolean(a.queued) || Boolean(b.calls) - Boolean(a.calls));
 
 function failureNotes(row) {
   const failures = failuresOf(row).map(([why, count]) => `${number(count)} ${FAILURES[why]}`);
@@ -343,7 +345,8 @@ function drawApplication() {
     entries.map(({ cell, backlog, calls }) =>
       element("tr", {}, cell, numberCell(number(backlog)), ...callCells(calls))),
     caption + notes, `This node has no subscribers. Add one with @node.subscriber.${notes}`);
-  drawPanel("handlers", failingFirst(view.handlers).map(handlerRow), caption,
+  drawPanel("handlers", failingFirst(view.handlers).map(handlerRow),
+    `${plural(view.handlers.length, "handler")}. ${caption}`,
     "This node has no RPC handlers. Add one with @node.handler.");
   drawPanel("requests", failingFirst(view.requests).map(handlerRow),
     `From this node and its clients. ${caption}`, "This node has sent no requests.");

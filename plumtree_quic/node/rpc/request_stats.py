@@ -15,7 +15,7 @@ from plumtree_quic.errors import (
     RemoteError,
     TimedOut,
 )
-from plumtree_quic.observe.calls import MAX_NAMES, OTHER, CallStats
+from plumtree_quic.observe.calls import MAX_HANDLER_NAMES, OTHER, CallStats
 
 _T = TypeVar("_T")
 
@@ -45,12 +45,12 @@ class RequestStats:
             reply = await request
         except BaseException as error:
             # Misspelled or invented names must leave room for those that work.
-            stats = self._by_name.get(handler) or self._add(handler, MAX_NAMES // 2)
+            stats = self._by_name.get(handler) or self._add(handler, MAX_HANDLER_NAMES // 2)
             reason = next(why for kind, why in REASONS.items() if isinstance(error, kind))
             stats.failed[reason] += 1
             stats.latency.observe(time.monotonic() - started_at)
             raise
-        stats = self._by_name.get(handler) or self._add(handler, MAX_NAMES)
+        stats = self._by_name.get(handler) or self._add(handler, MAX_HANDLER_NAMES)
         stats.latency.observe(time.monotonic() - started_at)
         return reply
 
