@@ -131,7 +131,7 @@ class Consumers:
             return False
         from plumtree_quic.messages.groups import OUTBOX_PREFIX
 
-        return OUTBOX_PREFIX + group.name in member.record.handlers
+        return member.record.has_handler(OUTBOX_PREFIX + group.name)
 
 
 def _wants(group: Group, topics: Sequence[str]) -> bool:

@@ -48,7 +48,7 @@ def metadata_differences(nodes: Collection[Node]) -> list[str]:
         for node in nodes
         for member in node.members()
         if (app_data := app_data_by_id.get(member.node_id)) is not None
-        and (member.meta, member.handlers) != (app_data.meta, app_data.handlers)
+        and (member.meta, set(member.handlers)) != (app_data.meta, set(app_data.handlers))
     ]
 
 

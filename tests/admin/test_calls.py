@@ -20,14 +20,15 @@ from plumtree_quic import (
 from plumtree_quic.admin import reports
 from plumtree_quic.admin.application import ApplicationRecorder
 from plumtree_quic.admin.metrics import render
-from plumtree_quic.cli.status import show_status, stdout_console
+from plumtree_quic.cli.status import _member_table, show_status, stdout_console
 from plumtree_quic.node.rpc import handlers
-from plumtree_quic.observe.calls import MAX_NAMES
+from plumtree_quic.observe.calls import MAX_HANDLER_NAMES, MAX_SUBSCRIBER_NAMES
 from plumtree_quic.testing import cluster
 from plumtree_quic.typed import typed
 from tests.rigs import nodes
 from tests.rigs.clients import serving
 from tests.rigs.incident import POLICY
+from tests.rigs.many_names import HANDLERS, add_handlers
 from tests.rigs.private import virtual
 from tests.rigs.waiting import until
 
@@ -177,18 +178,18 @@ async def test_unknown_handler_is_a_label_only_at_its_caller():
 @virtual
 async def test_names_are_capped_and_failing_ones_leave_room_for_the_rest():
     async with cluster(2) as (a, b):
-        for number in range(2 * MAX_NAMES):
+        for number in range(2 * MAX_HANDLER_NAMES):
             with pytest.raises(NoHandler):
                 await a.request(b.id, b"", handler=f"typo{number}")
-        for number in range(MAX_NAMES + 5):
+        for number in range(MAX_HANDLER_NAMES + 5):
             b.handler(str(number), price)
             await a.request(b.id, b"0", handler=str(number))
         requests = samples(a, "request_duration_seconds_count")
-        assert len(requests) == MAX_NAMES
+        assert len(requests) == MAX_HANDLER_NAMES
         assert requests["0"] == 1
-        assert sum(requests.values()) == 3 * MAX_NAMES + 5
+        assert sum(requests.values()) == 3 * MAX_HANDLER_NAMES + 5
         served = samples(b, "handler_duration_seconds_count")
-        assert (len(served), served["(other)"]) == (MAX_NAMES + 1, 5)
+        assert (len(served), served["(other)"]) == (MAX_HANDLER_NAMES + 1, 5)
 
 
 # --- subscribers ----------------------------------------------------------------------------------
@@ -254,7 +255,7 @@ async def test_invalid_payloads_have_their_own_reason():
 @virtual
 async def test_subscribers_share_a_name_and_are_capped():
     async with cluster(1) as (a,):
-        for number in (0, *range(MAX_NAMES + 3), 0):
+        for number in (0, *range(MAX_SUBSCRIBER_NAMES + 3), 0):
 
             async def function(_message):
                 pass
@@ -264,7 +265,7 @@ async def test_subscribers_share_a_name_and_are_capped():
         await a.broadcast(b"x", "orders")
         await asyncio.sleep(1)
         counts = samples(a, "subscriber_duration_seconds_count")
-        assert (len(counts), counts["f0"], counts["(other)"]) == (MAX_NAMES + 1, 3, 3)
+        assert (len(counts), counts["f0"], counts["(other)"]) == (MAX_SUBSCRIBER_NAMES + 1, 3, 3)
 
 
 @virtual
@@ -358,3 +359,25 @@ async def test_rejected_publisher_and_differing_policy_lead_the_status(tmp_path,
         await mallory.leave()
         await asyncio.sleep(5)
         assert samples(a, "policy_mismatches") == {}
+
+
+@virtual
+async def test_each_of_200_handlers_has_metrics_and_status_stays_short(capsys):
+    async with cluster(2) as net:
+        a, b = net
+        add_handlers(b).handler("price", price)
+        await net.converged()
+        for name in (*HANDLERS, HANDLERS[150]):
+            await a.request_any(b"", handler=name)
+        with pytest.raises(RemoteError):
+            await a.request_any(b"free", handler="price")
+        assert len(samples(b, "handler_duration_seconds_count")) == 201
+        assert samples(b, "handler_failed_total") == {"price error": 1}
+        assert len(reports.status(b)["handlers"]) == 201
+        lines = status_lines(capsys, b)
+        listed = [line.split()[1] for line in lines if line.startswith("handler ")]
+        assert (listed[:2], len(listed)) == (["price:", f"{HANDLERS[150]}:"], 21)
+        assert "... and 180 more without failures; --json lists all" in lines
+        stdout_console().print(_member_table(reports.members(a)["members"]))
+        assert f"{HANDLERS[2]} and 198 more" in capsys.readouterr().out
+        assert len(status_lines(capsys, a)) < 40

@@ -16,6 +16,7 @@ from plumtree_quic.admin.http import HttpServer
 from tests.rigs.browser import CHROMIUM, browser
 from tests.rigs.failed_jobs import broken_replica, declaring, fail_jobs
 from tests.rigs.incident import incident
+from tests.rigs.many_names import HANDLERS, add_handlers
 from tests.rigs.nodes import joined, node
 from tests.rigs.pki import utc
 from tests.rigs.waiting import until
@@ -375,3 +376,23 @@ async def test_page_leads_with_the_problems_of_the_application(pki, tmp_path, sc
 async def test_readme_screenshot_can_be_retaken(screenshots):
     await screenshot.main(screenshots / "readme.png", seconds=1)
     assert (screenshots / "readme.png").read_bytes().startswith(b"\x89PNG")
+
+
+async def test_failing_and_active_handlers_come_first_among_200(pki, tmp_path, screenshots):
+    async with add_handlers(make_node(pki, "orders"), HANDLERS[:-1]) as orders:
+        orders.handler(HANDLERS[-1], lambda _: 1 / 0)
+        server = HttpServer(orders, "127.0.0.1:0")
+        await server.start()
+        await orders.request(orders.id, b"", handler=HANDLERS[150])
+        with pytest.raises(RemoteError):
+            await orders.request(orders.id, b"", handler=HANDLERS[-1])
+        async with browser(tmp_path / "profile") as tab:
+            await tab.show(f"http://{server.address}/", width=1280, dark=False)
+            await tab.wait_for("document.querySelectorAll('#handlers tr').length === 200")
+            await tab.screenshot(screenshots / "page-200-handlers.png")
+            names = [row[:20] for row in await texts(tab, "#handlers tr")]
+            assert names[:3] == [HANDLERS[-1], HANDLERS[150], HANDLERS[0]]
+            assert (await texts(tab, "#handlers-text"))[0].startswith("200 handlers.")
+            assert not await tab.value(SCROLLS_SIDEWAYS)
+            assert tab.problems == []
+        await server.close()

@@ -348,6 +348,30 @@ def test_record_carries_handler_names():
     assert wire.parse_record(record.raw).handlers == record.handlers == ("price", "Stock.all")
 
 
+def record_with_extra_handlers():
+    return wire.build_record(
+        node_id=NodeId.parse("spiffe://d.test/n"), epoch=EPOCH, incarnation=0, addresses=(),
+        valid_until=1, minor=7, handlers=("price",), extra_handlers=("map:a", "sitemap:b", "map:c"),
+    )  # fmt: skip
+
+
+def test_record_is_searched_by_whole_names_in_both_fields():
+    record = record_with_extra_handlers()
+    assert record.handlers == ("price", "map:a", "sitemap:b", "map:c")
+    assert all(map(record.has_handler, record.handlers))
+    assert not any(map(record.has_handler, ("", "pric", "rice", "map:b")))
+    assert record.handlers_with_prefix("map:") == ["map:a", "map:c"]
+
+
+@pytest.mark.parametrize(
+    "value", [7, None, b"a", ("a",), "a\nb", pytest.param("a" * 5_121, id="long")]
+)
+def test_invalid_extra_handlers_are_ignored_because_older_nodes_relay_them(value):
+    fields = wire.values.unpack_array(record_with_extra_handlers().signed_parts[0], 15)
+    raw = wire.values.pack((wire.values.pack((*fields[:14], value)), b""))
+    assert wire.parse_record(raw).handlers == ("price",)
+
+
 @pytest.mark.slow
 @given(calls)
 def test_call_round_trips(call):

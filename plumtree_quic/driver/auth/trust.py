@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 import attrs
 
-from plumtree_quic.driver.auth.signing import AppData
+from plumtree_quic.driver.auth.app_data import AppData
 from plumtree_quic.errors import ConfigError, NotAllowed
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.notices import Notice

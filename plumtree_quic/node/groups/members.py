@@ -75,11 +75,11 @@ class GroupMembers:
         for member in self._driver.members:
             if member.key == self._local_key or not member.is_live:
                 continue
-            handlers = member.record.handlers
+            handlers = member.record.handlers_with_prefix(prefix)
             if self._handler in handlers:
                 if self._admits(member.node_id):
                     advertisers.append((member.key, member.record.epoch))
-            elif any(each.startswith(prefix) for each in handlers):
+            elif handlers:
                 others.append(member.node_id)
         split_from = min(filter(self.is_allowed, others), default=None)
         if split_from is not None and self.split_from is None:

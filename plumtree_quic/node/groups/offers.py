@@ -53,6 +53,7 @@ class Offers:
 
     _driver: Driver
     _name: str
+    _handler: str
     _shape: Shape
     _keepers: PatternTree[bool] | None
     _replica: Replica
@@ -170,8 +171,14 @@ class Offers:
     def has_outbox(self, stream: Process) -> bool:
         """Whether the publisher of a stream is live, and has declared this group."""
         member = self._driver.members.get(stream[0])
-        handlers = member.record.handlers if member and self._live_id(stream) else ()
-        return OUTBOX_PREFIX + self._name in handlers
+        if member is None or self._live_id(stream) is None:
+            return False
+        return member.record.has_handler(OUTBOX_PREFIX + self._name)
+
+    def _can_keep(self, minor: int) -> bool:
+        """Whether a publisher of wire version 1.`minor` keeps its messages for this group."""
+        is_visible = self._driver.name_layout.is_visible(self._handler, minor)
+        return is_visible and minor >= KEEPERS_SINCE_MINOR
 
     def is_kept(self, stream: Process, since: tuple[int, int] | None = None) -> bool:
         """Whether a keeper offers these messages again, or reports them, if the group stops.
@@ -180,8 +187,8 @@ class Offers:
         to the stream's oldest in the backlog.
         """
         member = self._driver.members.get(stream[0])
-        is_keeper = member is not None and member.record.minor >= KEEPERS_SINCE_MINOR
-        if is_keeper and self._live_id(stream) is not None:
+        is_keeper = member is not None and self._can_keep(member.record.minor)
+        if (is_keeper and self._live_id(stream) is not None) or self.has_outbox(stream):
             return True
         backlog = self._replica.backlog
         if since is None and (oldest := next(backlog.between(stream, 1, MAX_SEQ), None)):

@@ -64,7 +64,7 @@ class Results:
             publisher = members.get(key)
             has_returned = publisher is not None and publisher.is_live and publisher.epoch > epoch
             if publisher is not None and publisher.epoch == epoch:
-                state.is_stored |= OUTBOX_PREFIX + self._group in publisher.record.handlers
+                state.is_stored |= publisher.record.has_handler(OUTBOX_PREFIX + self._group)
             if has_returned or has_named_keeper or key in recently_served:
                 state.unsaved_count = 0
 

@@ -147,7 +147,7 @@ class SkippedJobs:
             and each.node_id != publisher
             and each.node_id.rpartition("-")[0] == host
             and each.node_id.instance in map(instance_from_address, each.record.addresses)
-            and OUTBOX_PREFIX + self._group in each.record.handlers
+            and each.record.has_handler(OUTBOX_PREFIX + self._group)
             for each in self._driver.members
         )
 

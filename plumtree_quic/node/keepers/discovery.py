@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("plumtree_quic")
 
 # Only the replicas of a durable group have the second kind.
-_HANDLER = re.compile(rf"(?P<kind>group|keep):(?P<name>{GROUP_NAME.pattern}):[0-9a-f]{{8}}")
+_HANDLER = re.compile(rf" ((?P<kind>group|keep):(?P<name>{GROUP_NAME.pattern}):[0-9a-f]{{8}})(?= )")
 # Collects the membership events of a burst.
 SCAN_DELAY_S = 0.05
 MAX_DESERTED = 256
@@ -100,7 +100,9 @@ class Discovery:
 
     def start(self, declarations: Collection[Declaration]) -> None:
         """Resume the ledgers and notices from before a restart, and declare these groups."""
-        self._handlers.add_unadvertised(NOTICE_HANDLER, Builtin(lambda _: True, self._on_notice))
+        # Two members that fill their link with notices must not keep refusing each other's.
+        builtin = Builtin(lambda _: True, self._on_notice, has_empty_reply=True)
+        self._handlers.add_unadvertised(NOTICE_HANDLER, builtin)
         if self._contents:
             self._start_notices().restore(self._contents.values)
         if self._ledgers or self._contents:
@@ -225,7 +227,7 @@ class Discovery:
         live: set[str] = set()
         gone: dict[str, str] = {}
         for member in self._driver.members:
-            for match in filter(None, map(_HANDLER.fullmatch, member.record.handlers)):
+            for match in _HANDLER.finditer(member.record.handler_text):
                 name = match["name"]
                 is_durable = match["kind"] == "keep"
                 if member.is_live:
@@ -234,7 +236,7 @@ class Discovery:
                     gone[name] = _DURABLE_DESERTED if is_durable else _PLAIN_DESERTED
                 if member.is_live and is_durable:
                     process = (member.key, member.record.epoch)
-                    advertisers.setdefault(match[0], {})[process] = member.node_id
+                    advertisers.setdefault(match[1], {})[process] = member.node_id
         remembered: dict[Candidate, Shape] = {}
         if self._notices is not None:
             self._notices.scan()

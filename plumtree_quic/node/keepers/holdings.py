@@ -370,7 +370,7 @@ class Holdings:
             *(each.touched for each in declared),
             *(each.ledger.touched for each in directory.groups),
         ):
-            if outbox is not None:
+            if touched and outbox is not None:
                 outbox.touched.merge((stream, seqs.ranges()) for stream, seqs in touched.items())
             touched.clear()
         if outbox is not None:

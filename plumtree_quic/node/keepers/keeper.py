@@ -111,6 +111,7 @@ class Keeper:
         self.answered = Waiters()
         self._couriers: dict[KeptGroup, Courier] = {}
         self._tasks: dict[KeptGroup | Candidate | None, SupervisedTask] = {}
+        self._just_greeted: dict[Process, None] = {}
         self._save_at = -inf
         self._stopping_since = inf
         self._is_closed = False
@@ -191,13 +192,18 @@ class Keeper:
         if None in self._tasks or not self.holdings.is_loaded:
             work[None] = self._load
         # A call that is likely to time out must not delay the call to a new replica.
-        stalled = [group for group in changed if group.is_failing]
+        stalled = {group for group in changed if group.is_failing}
         for key in [each for each in self._tasks if each not in work or each in stalled]:
             self._tasks.pop(key).cancel()
         for key, function in work.items():
             if key not in self._tasks:
                 self._tasks[key] = SupervisedTask("keeper", function)
         self._wake_all(changed, since=now)
+        for process in self._just_greeted:
+            for group in directory.groups:
+                if process in group.replicas:
+                    group.last_heard = process
+        self._just_greeted.clear()
 
     def _wake_all(self, groups: Iterable[KeptGroup], since: float) -> None:
         for group in groups:
@@ -306,10 +312,11 @@ class Keeper:
                 raise WireError("the answer to a greeting has no shape")
             # The shape can show that a ledger must not believe this answer.
             self.directory.on_shape(handler, process, member, answer.shape)
-            self._update()
-            for group in self.directory.groups:
-                if process in group.replicas:
-                    group.last_heard = process
+            self._just_greeted[process] = None
+            # An update visits every group, so the answers that arrive together share one.
+            await asyncio.sleep(0)
+            if self._just_greeted:
+                self._update()
         return answer
 
     async def _on_answer(self, group: KeptGroup) -> None:

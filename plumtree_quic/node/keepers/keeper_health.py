@@ -76,7 +76,8 @@ class KeeperHealth:
         for handler, identity in sorted(directory.refused)[:MAX_LEDGERS]:
             found[handler.split(":")[1]][identity] = (
                 f"of {identity} is not kept: the limits are {MAX_LEDGERS_PER_IDENTITY} durable "
-                f"groups per identity and {MAX_LEDGERS} in total; retire some with {_FORGET_GROUP}"
+                f"groups per identity and {MAX_LEDGERS:,} in total; retire some with "
+                f"{_FORGET_GROUP}"
             )
         self.stalled_names = set(found)
         for name, declared in directory.declared.items():
@@ -94,8 +95,9 @@ class KeeperHealth:
         """Set `problems`. Log each when it is new, and whenever its backlog has grown tenfold."""
         problems = {}
         next_logs = {}
+        by_name = self._directory.by_name()
         for name in sorted(found):
-            stats = self._stats_of(name)
+            stats = self._stats_of(name, by_name[name])
             pending = stats.pending
             problems[name] = _with_counts("; the group ".join(found[name]), stats)
             for problem in found[name]:
@@ -178,12 +180,11 @@ class KeeperHealth:
 
     def group_stats(self) -> list[KeptGroupStats]:
         """Return the state of the groups, by name."""
-        names = {group.ledger.name for group in self._directory.groups}.union(self.problems)
-        names.update(self._directory.declared, self._corrupt_names)
-        return [self._stats_of(name) for name in sorted(names)]
+        by_name = self._directory.by_name()
+        names = set(by_name).union(self.problems, self._directory.declared, self._corrupt_names)
+        return [self._stats_of(name, by_name[name]) for name in sorted(names)]
 
-    def _stats_of(self, name: str) -> KeptGroupStats:
-        groups = self._directory.named(name)
+    def _stats_of(self, name: str, groups: list[KeptGroup]) -> KeptGroupStats:
         declared = self._directory.declared.get(name)
         outbox = self._archive.outbox
         if declared is None or outbox is None:

@@ -27,7 +27,7 @@ from plumtree_quic.messages.keepers import KEEP_PREFIX, Shape
 from plumtree_quic.messages.notices import NOTICE_HANDLER, NOTICES_SINCE_MINOR, Notice
 from plumtree_quic.net.interface import LinkProtocol
 from plumtree_quic.node.rpc.requests import OutgoingRequest, Requests
-from plumtree_quic.proto.keepers.directory import MAX_LEDGERS, Candidate
+from plumtree_quic.proto.keepers.directory import MAX_LEDGERS, MAX_LEDGERS_PER_IDENTITY, Candidate
 from plumtree_quic.proto.keepers.notice_table import LiveReplica, NoticeTable
 from plumtree_quic.rates import TokenBucket
 from plumtree_quic.store.outbox import OutboxStore
@@ -46,8 +46,8 @@ LASTING_LINK_S = 30.0
 CHECKS_PER_S = 20.0
 CHECKS_BURST = 2.0 * MAX_LEDGERS
 # Limits the notices that one identity can make the whole cluster pass on.
-NOTICES_PER_S = 1.0
-NOTICES_BURST = 64.0
+NOTICES_PER_S = 4.0
+NOTICES_BURST = 4.0 * MAX_LEDGERS_PER_IDENTITY
 _GROUP_PREFIX = "group:"
 _VALUE_PREFIX = "notice "
 
@@ -111,17 +111,16 @@ class Notices:
         replicas = defaultdict(list)
         for member in self._driver.members:
             record = member.record
-            for handler in record.handlers if member.is_live else ():
-                if handler.startswith(_GROUP_PREFIX):
-                    keep_handler = KEEP_PREFIX + handler.removeprefix(_GROUP_PREFIX)
-                    is_durable = keep_handler in record.handlers
-                    replica = LiveReplica(
-                        node_id=record.node_id,
-                        epoch=record.epoch,
-                        handler=keep_handler if is_durable else "",
-                        signs_notices=is_durable and record.minor >= NOTICES_SINCE_MINOR,
-                    )
-                    replicas[handler.split(":")[1]].append(replica)
+            for handler in record.handlers_with_prefix(_GROUP_PREFIX) if member.is_live else ():
+                keep_handler = KEEP_PREFIX + handler.removeprefix(_GROUP_PREFIX)
+                is_durable = record.has_handler(keep_handler)
+                replica = LiveReplica(
+                    node_id=record.node_id,
+                    epoch=record.epoch,
+                    handler=keep_handler if is_durable else "",
+                    signs_notices=is_durable and record.minor >= NOTICES_SINCE_MINOR,
+                )
+                replicas[handler.split(":")[1]].append(replica)
         return replicas
 
     def names(self) -> set[str]:

@@ -72,7 +72,7 @@ class MapSync:
         holders = sorted(
             (member.record.epoch, member.node_id, member.record.minor)
             for member in list(driver.members)
-            if member.is_live and handler in member.record.handlers and member.node_id != local_id
+            if member.is_live and member.record.has_handler(handler) and member.node_id != local_id
         )
         # The answers are remembered, because a large cluster has many copies.
         roles = self._roles if policy is self._policy else {}

@@ -29,12 +29,14 @@ class Builtin:
             It raises WireError if the request is malformed.
         attracts_work: whether members that see its name expect this node to run application code.
         denial_reason: what the security log says if `allows` is false.
+        has_empty_reply: whether it runs even if the send buffer is full, since a refusal is larger.
     """
 
     allows: Callable[[NodeId], bool]
     respond: Callable[[NodeId, bytes], bytes | None]
     attracts_work: bool = False
     denial_reason: str = "the caller may not call it"
+    has_empty_reply: bool = False
 
 
 @attrs.define(eq=False, repr=False)
@@ -74,7 +76,8 @@ class Builtins:
     def _respond(self, builtin: Builtin, peer: NodeId, seq: int, payload: bytes) -> None:
         try:
             # A caller that does not read its replies must not be able to fill the send buffer.
-            reply = builtin.respond(peer, payload) if self._transport.is_writable(peer) else None
+            may_reply = builtin.has_empty_reply or self._transport.is_writable(peer)
+            reply = builtin.respond(peer, payload) if may_reply else None
         except WireError:
             reply = None
         if reply is None:

@@ -89,8 +89,8 @@ class Handlers:
 
     Args:
         max_bytes: larger requests are rejected, and larger replies fail.
-        advertise: publishes the handler names when they change. Raises ConfigError if they do not
-            fit in the node's membership record.
+        advertise: publishes the handler names when they change.
+        check_room: raises ConfigError if the names would not fit in the node's membership record.
 
     Attributes:
         context: each call runs in a copy of this `contextvars` context.
@@ -102,6 +102,7 @@ class Handlers:
     _advertise: Callable[[tuple[str, ...]], None]
     _failures: Failures
     _spans: "SpanFactory | None" = None
+    _check_room: Callable[[tuple[str, ...]], None] = lambda _: None
     context: Context = attrs.field(factory=Context)
     _is_closed: bool = False
     _handlers: dict[str, Handler] = attrs.field(factory=dict)
@@ -165,14 +166,16 @@ class Handlers:
 
     def _advertise_with(self, new: Sequence[str], advice: str, *, attracts_work: bool) -> None:
         names = (*self._handlers, *self._builtins.by_name)
-        if len(" ".join((*names, *new))) > wire.MAX_HANDLER_LIST_BYTES:
+        if len(" ".join((*names, *new))) > wire.MAX_ALL_HANDLERS_BYTES:
             raise ConfigError(
                 f"cannot add {new[0]!r}: the names of a node's handlers, shared maps and queue "
-                f"groups are limited to {wire.MAX_HANDLER_LIST_BYTES} bytes in total, and "
-                f"{len(names)} names use {len(' '.join(names))}; use shorter names, or {advice}"
+                f"groups are limited to {wire.MAX_ALL_HANDLERS_BYTES:,} bytes in total, and "
+                f"{len(names)} names use {len(' '.join(names)):,}; use shorter names, or {advice}"
             )
         if not (self.scheduler.is_leaving or (self.scheduler.is_paused and attracts_work)):
-            self._advertise((*self._advertised_names(), *new))
+            advertised = (*self._advertised_names(), *new)
+            self._check_room(advertised)
+            self._advertise(advertised)
 
     def _advertised_names(self) -> tuple[str, ...]:
         builtins = self._builtins.by_name

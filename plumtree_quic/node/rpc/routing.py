@@ -247,11 +247,11 @@ class Router:
         """Return the live members that have this handler, whether authorized or not."""
         # Use the local handler names for this node, whose membership record may be out of date.
         local_id = self._state.node_id
-        local_names = self._handlers.names if own else ()
+        is_local = own and handler in self._handlers.names
         return [
             record.node_id
             for record, state in self._state.driver().members.members()
-            if handler in (local_names if record.node_id == local_id else record.handlers)
+            if (is_local if record.node_id == local_id else record.has_handler(handler))
             and state in (MemberState.ALIVE, MemberState.SUSPECT)
         ]
 

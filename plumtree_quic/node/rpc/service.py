@@ -58,6 +58,7 @@ class RpcService:
             lambda names: metadata.update(handlers=names),
             callbacks.failures,
             spans,
+            check_room=lambda names: metadata.check_room(handlers=names),
         )
         self.requests = Requests(max_bytes, transport, auth, self.goaway, self.pending, spans)
         self.router = Router(state, self.handlers, self.requests, transport, auth)

@@ -20,8 +20,8 @@ from plumtree_quic.proto.keepers.declared import DeclaredGroup
 from plumtree_quic.proto.keepers.kept_group import KeptGroup
 from plumtree_quic.proto.keepers.ledger import Ledger, admits
 
-MAX_LEDGERS = 256
-MAX_LEDGERS_PER_IDENTITY = 16
+MAX_LEDGERS = 1_024
+MAX_LEDGERS_PER_IDENTITY = 64
 
 Advertisers = dict[str, dict[Process, NodeId]]
 """The live members that advertise each `keep:` handler."""
@@ -67,6 +67,13 @@ class Directory:
     def named(self, name: str) -> list[KeptGroup]:
         """Return the groups with this name. They differ in their topics or identities."""
         return [group for group in self.groups if group.ledger.name == name]
+
+    def by_name(self) -> defaultdict[str, list[KeptGroup]]:
+        """Return the result of `named` for all names."""
+        by_name = defaultdict(list)
+        for group in self.groups:
+            by_name[group.ledger.name].append(group)
+        return by_name
 
     def serving(self, declared: DeclaredGroup) -> list[KeptGroup]:
         """Return the groups whose replicas may finish the work of a declared group."""
@@ -214,14 +221,15 @@ class Directory:
             count(priority, ledger.identity, is_open=True)
         self.unknown = set()
         self.refused = set()
+        by_name = self.by_name()
         shapes = self.remembered | self._shapes
         candidates = sorted(live, key=lambda key: (key not in shapes, key))
         for key in candidates + sorted(self.remembered.keys() - live.keys()):
             handler, identity = key
-            ledgers = (each.ledger for each in self.groups if each.ledger.handler == handler)
+            name = handler.split(":")[1]
+            ledgers = (each.ledger for each in by_name[name] if each.ledger.handler == handler)
             if any(self._believes(each, identity) for each in ledgers):
                 continue
-            name = handler.split(":")[1]
             priority = self._priority(name, identity, key in live)
             if name in self.declared and priority is _Priority.REMEMBERED:
                 continue  # the declaration has moved the group to other identities
@@ -235,6 +243,7 @@ class Directory:
             elif key in shapes:
                 ledger = Ledger(handler, identity, shapes[key], self.lost)
                 self.groups.append(KeptGroup(ledger, self._local_key, now))
+                by_name[name].append(self.groups[-1])
                 if key not in live:
                     self._unconfirmed.add(self.groups[-1])
             else:
@@ -262,7 +271,7 @@ class Directory:
                 yield group, self.remove(group)
 
     def _is_remembered(self, ledger: Ledger) -> bool:
-        return any(
+        return (ledger.handler, ledger.identity) in self.remembered or any(
             handler == ledger.handler and ledger.believes(identity, shape)
             for (handler, identity), shape in self.remembered.items()
         )

@@ -63,6 +63,7 @@ class NoticeTable:
 
     _local_id: NodeId
     _entries: dict[bytes, _Entry] = attrs.field(factory=dict)
+    _by_name: dict[str, dict[bytes, Notice]] = attrs.field(factory=dict)
     _replicas: Mapping[str, Sequence[LiveReplica]] = attrs.field(factory=dict)
 
     # --- notices ----------------------------------------------------------------------------------
@@ -78,12 +79,19 @@ class NoticeTable:
         if not self.is_news(notice, now):
             return
         for each in self._versions_of(notice):
-            del self._entries[each.digest]
+            self._remove(each)
+        self._by_name.setdefault(notice.name, {})[notice.digest] = notice
         self._entries[notice.digest] = _Entry(notice, min(now, notice.signed_at) + RECORD_DELAY_MS)
         self._evict(is_retirement=notice.shape is None)
 
+    def _remove(self, notice: Notice) -> None:
+        del self._entries[notice.digest]
+        del self._by_name[notice.name][notice.digest]
+        if not self._by_name[notice.name]:
+            del self._by_name[notice.name]
+
     def _versions_of(self, notice: Notice) -> list[Notice]:
-        notices = (each.notice for each in self._entries.values())
+        notices = self._by_name.get(notice.name, {}).values()
         return [each for each in notices if _describe_one_group(each, notice)]
 
     def _evict(self, *, is_retirement: bool) -> None:
@@ -95,13 +103,13 @@ class NoticeTable:
         most = max(by_identity.values(), key=len)
         total = sum(map(len, by_identity.values()))
         if total > MAX_LEDGERS or (len(most) > MAX_LEDGERS_PER_IDENTITY and not is_retirement):
-            del self._entries[min(most, key=_order).digest]
+            self._remove(min(most, key=_order))
 
     def expire(self, now: int) -> None:
         """Remove the notices that are too old, or that date from before the clock was set back."""
-        for digest, entry in list(self._entries.items()):
+        for entry in list(self._entries.values()):
             if not _is_valid(entry.notice, now):
-                del self._entries[digest]
+                self._remove(entry.notice)
 
     def current(self) -> list[Notice]:
         """Return the notices to pass on. Retirements come before what they hide."""

@@ -122,7 +122,7 @@ async def test_ledgers_are_limited_for_each_identity():
         web = await shop.open()
         for instance in range(3):
             node = net.node(f"evil#{instance}")
-            for number in range(8):
+            for number in range(MAX_LEDGERS_PER_IDENTITY // 2):
                 Worker(node, group=f"e{instance}{number}", durable=True)
             await node.start()
         await shop.add()

@@ -141,7 +141,7 @@ async def test_restoring_the_values_ends_divergence_although_writers_lack_a_tomb
 @virtual
 async def test_limit_on_the_number_of_maps_is_explained():
     async with cluster(1) as (node,):
-        for number in range(34):
+        for number in range(341):
             node.shared_map(f"tenant-{number:03}")
-        with pytest.raises(ConfigError, match=r"shared maps .* 34 names use 509; .* fewer maps"):
-            node.shared_map("tenant-034")
+        with pytest.raises(ConfigError, match=r"shared maps .* 341 names use 5,114; .* fewer maps"):
+            node.shared_map("tenant-341")

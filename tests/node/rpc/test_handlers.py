@@ -450,9 +450,9 @@ def test_invalid_handler_is_rejected(handlers, name, function, concurrency, mess
 
 
 def test_total_size_of_handler_names_is_limited(handlers):
-    for number in range(8):
-        handlers.add(f"{number}" * 63, answer, 1)
-    with pytest.raises(ConfigError, match="512 bytes"):
+    for number in range(80):
+        handlers.add(f"{number:063}", answer, 1)
+    with pytest.raises(ConfigError, match="5,120 bytes in total, and 80 names use 5,119"):
         handlers.add("x", answer, 1)
 
 

@@ -1,0 +1,198 @@
+"""A node with hundreds of handlers or dozens of groups: its record, its limits and its health."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from plumtree_quic import ConfigError, MemoryStore, wire
+from plumtree_quic.node.rpc.transport import RpcTransport
+from plumtree_quic.proto.keepers.directory import MAX_LEDGERS_PER_IDENTITY, Directory
+from plumtree_quic.testing import cluster
+from tests.rigs import inside
+from tests.rigs.durable import logged
+from tests.rigs.many_names import (
+    GROUPS,
+    HANDLERS,
+    add_groups,
+    add_handlers,
+    name_fields,
+    names_seen,
+)
+from tests.rigs.private import virtual
+from tests.rigs.workers import Worker
+
+
+@contextlib.asynccontextmanager
+async def older_member(net, monkeypatch):
+    """Run a member whose record claims wire version 1.6. tests/compat has the real thing."""
+    node = net.node("old")
+    build = wire.build_record
+
+    def build_older(**fields):
+        return build(**fields | {"minor": 6} if fields["node_id"] == node.id else fields)
+
+    monkeypatch.setattr(wire, "build_record", build_older)
+    async with node:
+        await asyncio.sleep(3)
+        yield node
+
+
+def prefixes(names):
+    return sorted(name.split(":")[0] for name in names if ":" in name)
+
+
+@virtual
+async def test_all_handlers_can_be_called_until_the_node_drains():
+    async with cluster(1) as net:
+        service = add_handlers(net.node("orders"))
+        service.shared_map("flags")
+        await service.start()
+        await net.converged()
+        for name in HANDLERS:
+            assert await net[0].request_any(b"", handler=name) == name.encode()
+        assert service.health().reasons == ()
+        inside.handlers(service).withdraw()
+        await asyncio.sleep(0.1)
+        assert names_seen(net[0], service) == {"map:flags"}
+
+
+@virtual
+async def test_extra_field_is_used_only_beyond_512_bytes():
+    names = [str(number) * 56 for number in range(9)]
+    assert len(" ".join(names)) == 512
+    async with cluster(1) as net, add_handlers(net.node("orders"), names) as service:
+        assert name_fields(service) == [names]
+        add_handlers(service, ["x"])
+        await net.converged()
+        assert name_fields(service) == [names, ["x"]]
+
+
+@virtual
+async def test_groups_and_maps_get_the_first_field_before_handlers():
+    async with cluster(1) as net:
+        service = add_handlers(net.node("orders", store=MemoryStore()))
+        add_groups(service, GROUPS[:2])
+        service.shared_map("flags")
+        service.keep_for("mail-and-notifications", topics="mail", replicas="/node/mail")
+        await service.start()
+        await net.converged()
+        first, extra = name_fields(service)
+        assert prefixes(first) == ["group", "group", "keep", "keep", "map", "outbox"]
+        assert [name for name in first + extra if ":" not in name] == HANDLERS
+
+
+@virtual
+async def test_declaration_from_the_store_gets_the_first_field():
+    store = MemoryStore()
+    async with cluster(1) as net:
+        async with net.node("web", store=store) as web:
+            web.keep_for("mail", topics="mail", replicas="/node/mail")
+        async with add_handlers(net.node("web", store=store)) as web:
+            assert "outbox:mail" in name_fields(web)[0]
+
+
+@virtual
+async def test_declaration_displaces_no_handler_that_older_releases_advertised():
+    async with cluster(1) as net:
+        web = add_handlers(net.node("web", store=MemoryStore()), HANDLERS[:24])
+        web.keep_for("mail", topics="mail", replicas="/node/mail")
+        await web.start()
+        await net.converged()
+        assert name_fields(web) == [HANDLERS[:24], ["outbox:mail"]]
+
+
+@virtual
+async def test_names_keep_their_field_and_a_group_is_not_split():
+    # These leave room for only one of a durable group's two names.
+    names = HANDLERS[:23]
+    async with cluster(1) as net, add_handlers(net.node("orders"), names) as service:
+        add_groups(service, GROUPS[:1])
+        await net.converged()
+        inside.handlers(service).pause()
+        assert name_fields(service) == [[]]
+        service.shared_map("m" * 40)
+        await asyncio.sleep(1)
+        inside.handlers(service).resume()
+        await net.converged()
+        first, extra = name_fields(service)
+        assert (first, prefixes(extra)) == (names, ["group", "keep", "map"])
+
+
+@pytest.mark.parametrize(("interval_s", "max_records"), [(0, 2), (0.01, 10), (0.3, 28)])
+@virtual
+async def test_adding_handlers_to_a_running_node_takes_few_records(interval_s, max_records):
+    async with cluster(2) as (caller, service):
+        for name in HANDLERS:
+            add_handlers(service, [name])
+            await asyncio.sleep(interval_s)
+        await asyncio.sleep(15)
+        assert names_seen(caller, service) == set(HANDLERS)
+        assert inside.core(service).record.incarnation <= max_records
+
+
+@virtual
+async def test_only_hidden_groups_and_maps_degrade_health(monkeypatch, caplog):
+    async with cluster(1) as net, add_handlers(net.node("orders")) as service:
+        async with older_member(net, monkeypatch) as old:
+            assert service.health().reasons == ()
+            service.shared_map("flags")
+            add_groups(service, GROUPS[:2])
+            await asyncio.sleep(3)
+            (reason,) = service.health().reasons
+            assert "2 groups (such as 'billing-0000') and 1 map ('flags')" in reason
+            assert reason.endswith(f"upgrade {old.id}")
+            assert logged(caplog, "node.unsaid") == [reason]
+        await asyncio.sleep(1)
+        assert service.health().reasons == ()
+
+
+@pytest.mark.slow
+@virtual
+async def test_publisher_that_starts_during_an_outage_keeps_work_for_64_groups():
+    names = [f"billing-{number:04}" for number in range(MAX_LEDGERS_PER_IDENTITY)]
+    async with cluster(1) as net:
+        replicas = [net.node(f"billing#{number}") for number in range(2)]
+        for node in replicas:
+            add_groups(node, names)
+            await node.start()
+        with pytest.raises(ConfigError, match="at most 64 groups"):
+            add_groups(replicas[0], ["more"])
+        Worker(replicas[0], group="plain")
+        await net.converged()
+        await asyncio.gather(*(node.leave() for node in replicas))
+        await asyncio.gather(*(node.shutdown() for node in replicas))
+        async with net.node("web", store=MemoryStore()) as web:
+            for name in names:
+                await web.broadcast(name.encode(), name)
+            await asyncio.sleep(10)
+            assert [each.pending for each in inside.kept_group_stats(web)] == [1] * len(names)
+            workers = add_groups(net.node("billing#3"), names)
+            await workers[0].node.start()
+            await net.converged()
+            assert [each.handled for each in workers] == [[name.encode()] for name in names]
+
+
+@virtual
+async def test_notices_are_accepted_while_the_send_buffer_is_full(monkeypatch):
+    """Otherwise, two members with hundreds of notices would refuse each other's forever."""
+    monkeypatch.setattr(RpcTransport, "is_writable", lambda *_: False)
+    async with cluster(2) as (bystander, replica):
+        add_groups(replica, GROUPS[:2])
+        await asyncio.sleep(3)
+        assert bystander._lifecycle.groups.discovery._notices.names() == set(GROUPS[:2])
+
+
+@pytest.mark.slow
+@virtual
+async def test_greetings_share_updates_of_the_directory(monkeypatch):
+    times = []
+    update = Directory.update
+    monkeypatch.setattr(Directory, "update", lambda *each: times.append(each[1]) or update(*each))
+    async with cluster(2) as net:
+        add_groups(net[0])
+        await net.converged()
+        await net[1].broadcast(b"", "news")
+        await asyncio.sleep(1)
+        assert len(inside.kept_group_stats(net[1])) == len(GROUPS)
+        assert len(times) < len(GROUPS)
