@@ -34,7 +34,7 @@ MAX_ENTRY_LENGTH = 4_096
 
 _PRIVATE_LISTS = ("private_topics", "private_handlers")
 # Obviously valid patterns skip the slower checks.
-_PLAIN_IDENTITY = re.compile(r"(/[A-Za-z0-9_*-]{1,63})+")
+_PLAIN_IDENTITY = re.compile(r"(/([\w*-]|(?<=\w)\.(?=\w)){1,63})+", re.ASCII)
 
 
 class UnmatchablePattern(Diagnostic):

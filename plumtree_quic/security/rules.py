@@ -85,11 +85,11 @@ class RuleIndex:
     """Finds rules without looking at those for other identities or, for readers, other topics."""
 
     def __init__(self, rules: Iterable[Rule]) -> None:
-        self._rules = tuple(rules)
+        self.rules = tuple(rules)
         self._by_path: PatternTree[int] = PatternTree("/")
         self._by_lowercase_path: PatternTree[int] = PatternTree("/")
         self._by_read_topic: PatternTree[int] = PatternTree()
-        for number, rule in enumerate(self._rules):
+        for number, rule in enumerate(self.rules):
             paths = self._by_lowercase_path if rule.ignores_case else self._by_path
             for pattern in rule._patterns["identities"]:
                 paths.add(pattern, number)
@@ -101,14 +101,14 @@ class RuleIndex:
         """Return the number of the first rule that applies. See `Rule.concerns`."""
         path = node_id.path
         for number in sorted(self._by_path.find(path) + self._by_lowercase_path.find(path.lower())):
-            if self._rules[number].concerns(node_id, action, topic):
+            if self.rules[number].concerns(node_id, action, topic):
                 return number
         return None
 
     def readers(self, topic: str | None) -> set[str]:
         """Return the identity patterns of the rules about reading `topic`, or any topic."""
         if topic is None:
-            rules = [rule for rule in self._rules if "read" in rule.may]
+            rules = [rule for rule in self.rules if "read" in rule.may]
         else:
-            rules = [self._rules[number] for number in self._by_read_topic.find(topic)]
+            rules = [self.rules[number] for number in self._by_read_topic.find(topic)]
         return {pattern for rule in rules for pattern in rule.identities}

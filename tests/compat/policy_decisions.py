@@ -12,7 +12,7 @@ from plumtree_quic import ConfigError, NodeId, Policy
 from plumtree_quic.security.policy_file import parse_policy
 
 LITERALS = ["a", "b", "ab", "A"]
-SEGMENTS = [*LITERALS, *LITERALS, "*", "*", "**", "**", "a*", "*b", "*a*", "a**"]
+SEGMENTS = [*LITERALS, *LITERALS, "*", "*", "**", "**", "a*", "*b", "*a*", "a**", "a.b", "a-.*"]
 ACTIONS = ["join", "relay", "publish", "read", "call", "serve"]
 
 

@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from plumtree_quic import NodeId, Policy
+from plumtree_quic.security.policy import Rule
 from tests.compat.conftest import HERE, since
 
 
@@ -20,3 +22,12 @@ def test_decisions_and_warnings_are_unchanged(released, current):
         assert json.loads(after) == json.loads(before)
     outcomes = ['"allow[', '"deny[', "no rule allows it", "is not private", "does not restrict"]
     assert [each for each in outcomes if new.count(each) < 20] == []
+
+
+def test_deny_rule_that_is_appended_to_a_list_applies():
+    member = NodeId.parse("spiffe://test/node/a")
+    deny = []
+    policy = Policy(Policy.default(member).allow, deny)
+    assert policy.may_publish(member, ["news"])
+    deny.append(Rule(("/node/a",), frozenset(["publish"])))
+    assert not policy.may_publish(member, ["secret"])

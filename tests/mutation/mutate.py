@@ -324,7 +324,7 @@ ALSO = (
     (_VERIFIER, "and not policy.may_join(record.node_id)", "and False"),
     (_VERIFIER, "if len(self._verified_updates) > MAX_VERIFIED_UPDATES:", "if False:"),
     (_VERIFIER, "        self._verified_updates.clear()", "        pass"),
-    (_POLICY, '(False, "deny", self.deny)', '(False, "deny", ())'),
+    (_POLICY, 'for kind in ("deny", "allow"):', 'for kind in ("allow",):'),
     (_POLICY, " and not self.is_private(name):", ":"),
     (_AUTHORIZATION, "if policy.private_handlers and not (", "if False and not ("),
     (_AUTHORIZATION, "if not policy.may_call(caller, handler):", "if False:"),
