@@ -107,7 +107,8 @@ class MapEncoder:
     """Encodes entries with their attributions, reusing those that earlier calls have encoded."""
 
     def __init__(self) -> None:
-        self._cache: dict[str, tuple[MapEntry, bytes, bytes]] = {}  # (entry, its key, all of it)
+        # For each key: its entry, the encoded key and the encoded entry.
+        self._cache: dict[str, tuple[MapEntry, bytes, bytes]] = {}
 
     def pack(self, items: Collection[tuple[str, MapEntry]], attributions: Attributions) -> bytes:
         """Return the attributed entries."""

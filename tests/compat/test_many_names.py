@@ -75,3 +75,33 @@ async def test_last_replica_reports_the_work_of_a_publisher_that_cannot_see_it(m
             old.send("say", name, "job")
         await until(lambda: visible.started and hidden.started)
     assert mixed.losses.counts == {"group_dropped_abandoned": 1}
+
+
+OLD_PUBLISHER = """
+import asyncio, sys
+from plumtree_quic import MemoryStore, Node, QuicConfig
+from plumtree_quic.node.application import ApplicationStatus
+
+async def main():
+    quic = QuicConfig("web.crt", "web.key", "ca.crt")
+    async with Node(quic, listen="127.0.0.1:0", seeds=sys.argv[1:], store=MemoryStore()) as node:
+        while len(groups := ApplicationStatus(node).kept_groups()) < 16:
+            await asyncio.sleep(0.05)
+        print("keeps", *(each.name for each in groups), flush=True)
+
+asyncio.run(main())
+"""
+
+
+@since("0.6.0")
+async def test_old_publisher_keeps_the_groups_that_it_can_see(mixed, released, tmp_path):  # noqa: F811
+    seed = await mixed.run(mixed.node("archive", store=MemoryStore()))
+    async with add_groups(mixed.node("replica-a", seed))[0].node:
+        await until(lambda: len(inside.kept_group_stats(seed)) == len(GROUPS))
+        discovery = seed._lifecycle.groups.discovery
+        await until(lambda: discovery._notices and discovery._notices.names() == set(GROUPS))
+    await until(lambda: len(discovery.keeper.directory.remembered) == len(GROUPS))
+    (tmp_path / "publisher.py").write_text(OLD_PUBLISHER)
+    old = await mixed.spawn(released, tmp_path / "publisher.py", seed.address)
+    (names,) = await old.expect("keeps")
+    assert set(names) > set(GROUPS[:9])

@@ -25,12 +25,14 @@ async def test_handlers_are_omitted_before_groups_and_maps(tmp_path, is_renewal)
         site.issue("a", sans=PADDING)
     a, b = site.nodes()
     add_groups(add_handlers(a), GROUPS[:12])
+    await a.describe(version=2)
     async with running(a, b):
         if is_renewal:
             assert omissions(a) == []
             site.issue("a", sans=PADDING)
             assert a.reload_credentials()
-        await a.describe(version=2)
+        with pytest.raises(ConfigError, match="chain leaves"):
+            await a.describe(version=3)
         a.shared_map("flags")
         inside.handlers(a).pause()
         inside.handlers(a).resume()
@@ -65,6 +67,6 @@ async def test_running_node_rejects_what_would_not_fit(tmp_path):
     site = Site(tmp_path, "a")
     site.issue("a", sans=PADDING)
     async with site.nodes()[0] as a:
-        with pytest.raises(ConfigError, match=r"chain leaves 3,\d\d\d in its record"):
+        with pytest.raises(ConfigError, match=r"chain leaves 3,\d\d\d bytes in its record"):
             add_handlers(a)
         assert 150 < len(inside.handlers(a).names) < 200

@@ -6,6 +6,7 @@ import contextlib
 import pytest
 
 from plumtree_quic import ConfigError, MemoryStore, wire
+from plumtree_quic.node.keepers.notices import Notices
 from plumtree_quic.node.rpc.transport import RpcTransport
 from plumtree_quic.proto.keepers.directory import MAX_LEDGERS_PER_IDENTITY, Directory
 from plumtree_quic.testing import cluster
@@ -92,14 +93,24 @@ async def test_declaration_from_the_store_gets_the_first_field():
             assert "outbox:mail" in name_fields(web)[0]
 
 
+@pytest.mark.parametrize("is_running", [False, True])
 @virtual
-async def test_declaration_displaces_no_handler_that_older_releases_advertised():
-    async with cluster(1) as net:
-        web = add_handlers(net.node("web", store=MemoryStore()), HANDLERS[:24])
-        web.keep_for("mail", topics="mail", replicas="/node/mail")
-        await web.start()
+async def test_declaration_displaces_no_handler_that_older_releases_advertised(
+    monkeypatch, is_running
+):
+    async with cluster(1) as net, older_member(net, monkeypatch) as old:
+        web = net.node("web", store=MemoryStore())
+        if is_running:
+            await web.start()
+        add_handlers(web, HANDLERS[:24]).keep_for("mail", topics="mail", replicas="/node/old")
+        if not is_running:
+            await web.start()
         await net.converged()
         assert name_fields(web) == [HANDLERS[:24], ["outbox:mail"]]
+        assert web.health().reasons == ()
+        add_groups(old, ["mail"])
+        await net.converged()
+        assert "1 group ('mail')" in web.health().reasons[0]
 
 
 @virtual
@@ -181,6 +192,37 @@ async def test_notices_are_accepted_while_the_send_buffer_is_full(monkeypatch):
         add_groups(replica, GROUPS[:2])
         await asyncio.sleep(3)
         assert bystander._lifecycle.groups.discovery._notices.names() == set(GROUPS[:2])
+
+
+@virtual
+async def test_notices_are_sent_in_limited_batches(monkeypatch):
+    in_flight = []
+    send = Notices._send
+    monkeypatch.setattr("plumtree_quic.node.keepers.notices.MAX_CALLS", 2)
+    monkeypatch.setattr(
+        Notices, "_send", lambda *each: in_flight.append(each[2].call_count) or send(*each)
+    )
+    async with cluster(2) as (bystander, replica):
+        add_groups(replica, GROUPS[:9])
+        await asyncio.sleep(0.5)
+        assert bystander._lifecycle.groups.discovery._notices.names() == set(GROUPS[:9])
+        assert (max(in_flight), len(in_flight)) == (2, 9)
+
+
+@virtual
+async def test_groups_can_change_their_topics_at_the_limit(monkeypatch):
+    monkeypatch.setattr("plumtree_quic.proto.keepers.directory.MAX_LEDGERS_PER_IDENTITY", 2)
+    async with cluster(1) as net, net.node("web", store=MemoryStore()) as web:
+        for topics in (["orders"], ["orders", "refunds"]):
+            replica = net.node("billing")
+            for name in GROUPS[:2]:
+                Worker(replica, topics, group=name, durable=True)
+            await web.broadcast(b"job", "orders")
+            async with replica:
+                await asyncio.sleep(10)
+                stats = inside.kept_group_stats(web)
+                assert [(each.replicas, each.pending) for each in stats] == [(1, 0)] * 2
+                assert web.health().reasons == ()
 
 
 @pytest.mark.slow

@@ -361,6 +361,7 @@ def test_record_is_searched_by_whole_names_in_both_fields():
     assert all(map(record.has_handler, record.handlers))
     assert not any(map(record.has_handler, ("", "pric", "rice", "map:b")))
     assert record.handlers_with_prefix("map:") == ["map:a", "map:c"]
+    assert not BARE_RECORD.handler_text  # or members would offer it to each other as changed
 
 
 @pytest.mark.parametrize(

@@ -39,14 +39,18 @@ class NameLayout:
 
     extra: tuple[str, ...] = ()
     omitted: tuple[str, ...] = ()
-    # A name keeps its place in the first field, even while it is hidden. If it moved, older members
-    # would stop using it.
+    # A name keeps its place in the first field, even while the node is paused. If it moved, older
+    # members would stop using it.
     _pinned: set[str] = attrs.field(factory=set)
 
     def split(self, names: Collection[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Return the names for the first field, and those for the extra field."""
-        room = MAX_HANDLER_LIST_BYTES + 1 - _size_of(self._pinned)  # the last name has no space
-        first = self._pinned | _select((each for each in names if each not in self._pinned), room)
+        room = MAX_HANDLER_LIST_BYTES + 1  # the last name has no space
+        # Older releases left out a declared group that did not fit, and advertised everything else.
+        first = self._pinned.union(each for each in names if not each.startswith("outbox:"))
+        if _size_of(first) > room:
+            first = set(self._pinned)
+        first |= _select([each for each in names if each not in first], room - _size_of(first))
         return (
             tuple(each for each in names if each in first),
             tuple(each for each in names if each not in first),

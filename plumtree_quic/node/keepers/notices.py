@@ -38,6 +38,8 @@ logger = logging.getLogger("plumtree_quic")
 
 CALL_TIMEOUT_S = 10.0
 RETRY_INTERVAL_S = 5.0
+# Per link. With a full table in flight on every link, calls would time out and be sent again.
+MAX_CALLS = 256
 # A process this young may not have its neighbors yet. It allows for a minute of clock skew.
 NEW_MEMBER_MS = 120_000
 # A peer that wants a link for this long may have no other, for example behind a firewall.
@@ -59,6 +61,7 @@ class _Peer:
     linked_at: float
     known: set[bytes] = attrs.field(factory=set)
     retry_at: float = -inf
+    call_count: int = 0
 
 
 @attrs.define(eq=False, repr=False)
@@ -106,6 +109,16 @@ class Notices:
                     signed_at = self._table.renewal_time(own, now)
                 if signed_at is not None:
                     self._signed[handler] = self._sign(handler, shape, signed_at)
+        self._favor_visible_groups(now)
+
+    def _favor_visible_groups(self, now: int) -> None:
+        """Date the groups that older members can see last, since those hold only the newest 16."""
+        extra = self._signed.keys() & self._driver.name_layout.extra
+        newest = max((self._signed[handler].signed_at for handler in extra), default=0)
+        for handler, own in self._signed.items():
+            if own.signed_at <= newest and handler not in extra:
+                signed_at = max(now, newest + 1)
+                self._signed[handler] = self._sign(handler, self._shapes[handler], signed_at)
 
     def _live_replicas(self) -> dict[str, list[LiveReplica]]:
         replicas = defaultdict(list)
@@ -169,9 +182,11 @@ class Notices:
     def on_notice(self, sender: NodeId, payload: bytes) -> bytes | None:
         """Take a notice from a peer. Return None if it must be sent again later."""
         notice = read_notice(payload)
-        if not self._table.is_news(notice, wall_ms()):
-            return b""
         now = time.monotonic()
+        if not self._table.is_news(notice, wall_ms()):
+            if notice in self._table:
+                self._mark_known(sender, notice, now)
+            return b""
         limit = TokenBucket(CHECKS_PER_S, CHECKS_BURST)
         if not self._sender_limits.setdefault(sender.identity, limit).take(now):
             return None
@@ -190,10 +205,13 @@ class Notices:
         if not self._signer_limits.setdefault(notice.signer.identity, limit).take(now):
             return None
         self._table.add(notice, wall_ms())
-        if (link := self._driver.direct.link(sender)) is not None:
-            self._peers.setdefault(link, _Peer(now)).known.add(notice.digest)
+        self._mark_known(sender, notice, now)
         self.wake()
         return b""
+
+    def _mark_known(self, sender: NodeId, notice: Notice, now: float) -> None:
+        if (link := self._driver.direct.link(sender)) is not None:
+            self._peers.setdefault(link, _Peer(now)).known.add(notice.digest)
 
     def wake(self) -> None:
         """Send the notices that peers lack, and store the changes."""
@@ -210,7 +228,7 @@ class Notices:
         self.wake()
 
     async def run(self) -> None:
-        """Send notices until canceled. The calls overlap, so a new member gets all in one trip."""
+        """Send notices until canceled. The calls overlap, so a new member gets them quickly."""
         async with asyncio.TaskGroup() as calls:
             while True:
                 self._save()
@@ -224,11 +242,17 @@ class Notices:
         links = self._driver.direct.links()
         self._peers = {link: self._peers.get(link) or _Peer(now) for link in links}
         for link, peer in self._peers.items():
+            if peer.call_count >= MAX_CALLS:
+                continue
             peer.known.intersection_update(notices)
             is_due = len(peer.known) < len(notices) and now >= peer.retry_at
             if is_due and self._should_tell(link, now - peer.linked_at):
                 unsent = [each for digest, each in notices.items() if digest not in peer.known]
-                peer.known.update(notices)
+                # Newest first, or an older keeper could use up its ledgers on evicted notices.
+                unsent.sort(key=lambda each: (each.shape is not None, -each.signed_at))
+                del unsent[MAX_CALLS - peer.call_count :]
+                peer.known.update(each.digest for each in unsent)
+                peer.call_count += len(unsent)
                 yield from ((link.peer, peer, each) for each in unsent)
 
     def _should_tell(self, link: LinkProtocol, age_s: float) -> bool:
@@ -246,3 +270,7 @@ class Notices:
         except PlumtreeError:
             peer.known.discard(notice.digest)
             peer.retry_at = time.monotonic() + RETRY_INTERVAL_S
+        finally:
+            peer.call_count -= 1
+        if not peer.call_count:
+            self.wake()

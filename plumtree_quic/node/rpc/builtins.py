@@ -29,7 +29,8 @@ class Builtin:
             It raises WireError if the request is malformed.
         attracts_work: whether members that see its name expect this node to run application code.
         denial_reason: what the security log says if `allows` is false.
-        has_empty_reply: whether it runs even if the send buffer is full, since a refusal is larger.
+        has_empty_reply: whether its replies are empty. It then runs even if the send buffer is
+            full, because a refusal would take more room.
     """
 
     allows: Callable[[NodeId], bool]

@@ -233,9 +233,11 @@ class Directory:
             priority = self._priority(name, identity, key in live)
             if name in self.declared and priority is _Priority.REMEMBERED:
                 continue  # the declaration has moved the group to other identities
+            # A group with new topics needs a second ledger, or its first is never replaced.
+            spare = int(any(each.ledger.identity == identity for each in by_name[name]))
             is_refused = (
-                counts[priority, identity] >= MAX_LEDGERS_PER_IDENTITY
-                or counts[priority, None] >= MAX_LEDGERS
+                counts[priority, identity] >= MAX_LEDGERS_PER_IDENTITY + spare
+                or counts[priority, None] >= MAX_LEDGERS + spare
             )
             count(priority, identity, is_open=key in shapes and not is_refused)
             if is_refused:

@@ -68,9 +68,12 @@ class NoticeTable:
 
     # --- notices ----------------------------------------------------------------------------------
 
+    def __contains__(self, notice: Notice) -> bool:
+        return notice.digest in self._entries
+
     def is_news(self, notice: Notice, now: int) -> bool:
         """Whether a notice is valid, and neither known nor replaced."""
-        if notice.digest in self._entries or not _is_valid(notice, now):
+        if notice in self or not _is_valid(notice, now):
             return False
         return all(_order(each) < _order(notice) for each in self._versions_of(notice))
 
