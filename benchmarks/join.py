@@ -1,7 +1,8 @@
-"""CPU time, memory and longest event loop pause of a process that joins a large cluster.
+"""CPU time, memory, traffic and longest event loop pause of a process that joins a large cluster.
 
     python -m benchmarks.join                        1,000 members, most of them stand-ins
     python -m benchmarks.join --members 40 --real    real nodes only, to check the stand-ins
+    python -m benchmarks.join --members 100 --handlers 200    members with large records
 
 The joining node is an ordinary process with the `large_cluster` preset, three seeds and a
 subscriber. Every member has its own P-256 certificate and has published a message. stand_ins.py
@@ -85,6 +86,7 @@ async def join(node: Node, topic: str, after_s: float, selector: TimingSelector)
         "pause_s": selector.longest_s,
         "pause_cpu_s": selector.longest_cpu_s,
         "alive": sum(member.state is MemberState.ALIVE for member in node.members()) - 1,
+        "handlers": sum(len(member.handlers) for member in node.members()),
         "links": len(node.peers()),
         "stats": node.stats(),
     }
@@ -99,13 +101,17 @@ def run_joiner(folder: Path, topic: str, seeds: list[str], after_s: float) -> No
     asyncio.SelectorEventLoop(selector).run_until_complete(join(node, topic, after_s, selector))
 
 
-async def measure(folder: Path, size: int, after_s: float, *, is_real: bool = False) -> dict:
+async def measure(
+    folder: Path, size: int, after_s: float, *, is_real: bool = False, handler_count: int = 0
+) -> dict:
     # Imported here, so that they do not count toward the measured process.
     from benchmarks.processes import read_line, supervise
     from benchmarks.stand_ins import TOPIC, start_cluster
 
     async with (
-        start_cluster(folder, size, JOINER, is_real=is_real) as cluster,
+        start_cluster(
+            folder, size, JOINER, is_real=is_real, handler_count=handler_count
+        ) as cluster,
         supervise() as supervisor,
     ):
         process = await asyncio.create_subprocess_exec(
@@ -144,12 +150,17 @@ def problems(result: dict, size: int) -> list[str]:
 def report(result: dict, size: int, after_s: float) -> None:
     stats = result["stats"]
     print(f"{size:,} members, of which {result['running_members']} run as nodes")
+    print(f"handlers known: {result['handlers']:,}")
     print(
         f"ready after {result['ready_s']:.1f} s and {result['ready_cpu_s']:.2f} s of CPU, "
         f"of which {result['start_cpu_s']:.2f} s to import and start"
     )
     print(f"CPU in the next {after_s:g} s: {result['total_cpu_s'] - result['ready_cpu_s']:.2f} s")
     print(f"memory: {result['peak_mb']:.0f} MB, up from {result['start_mb']:.0f} MB at the start")
+    print(
+        f"traffic: {stats['net_bytes_in'] / 1e3:,.0f} kB received, "
+        f"{stats['net_bytes_out'] / 1e3:,.0f} kB sent"
+    )
     print(
         f"longest pause: {1000 * result['pause_s']:.0f} ms of wall time, "
         f"{1000 * result['pause_cpu_s']:.0f} ms of CPU"
@@ -168,6 +179,7 @@ def main() -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--members", type=int, default=1_000, help="before the join")
+    parser.add_argument("--handlers", type=int, default=0, help="per member, of 20 characters")
     parser.add_argument("--real", action="store_true", help="run every member as a normal node")
     parser.add_argument("--after", type=float, default=10.0, help="seconds to measure once ready")
     parser.add_argument("--json", action="store_true", help="add all counters as a last line")
@@ -181,7 +193,15 @@ def main() -> int:
 
     logging.disable(logging.WARNING)  # the joiner is killed, which the members would log
     with clean_exit() as folder:
-        result = asyncio.run(measure(folder, options.members, options.after, is_real=options.real))
+        result = asyncio.run(
+            measure(
+                folder,
+                options.members,
+                options.after,
+                is_real=options.real,
+                handler_count=options.handlers,
+            )
+        )
     report(result, options.members, options.after)
     if options.json:
         print(json.dumps(result))

@@ -19,6 +19,7 @@ from pathlib import Path
 import attrs
 
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig
+from plumtree_quic.driver.auth.app_data import AppData
 from plumtree_quic.driver.auth.keys import Keys
 from plumtree_quic.driver.auth.signing import MessageSigner
 from plumtree_quic.driver.clocks import wall_ms
@@ -65,7 +66,7 @@ def quic_config(folder: Path, name: str) -> QuicConfig:
 
 @contextlib.asynccontextmanager
 async def start_cluster(
-    folder: Path, size: int, joiner_name: str, *, is_real: bool
+    folder: Path, size: int, joiner_name: str, *, is_real: bool, handler_count: int = 0
 ) -> AsyncIterator[Cluster]:
     """Start `size` members, and issue the joiner's certificate. If `is_real`, all run unchanged."""
     ca = DevCa.create(folder)
@@ -80,6 +81,8 @@ async def start_cluster(
         trap.bind(("127.0.0.1", 0))
         try:
             for node in nodes:
+                for name in _handler_names(node.id, handler_count):
+                    node.handler(name, _reply)
                 await node.start()
                 if not is_real:
                     _restrict_links(node, joiner, nodes[0].id)
@@ -89,11 +92,20 @@ async def start_cluster(
             for node in nodes:
                 await node.broadcast(b"before the join", TOPIC)
             passive = [quic for quic in members if quic not in running]
-            await _add_passive_members(nodes, passive, f"127.0.0.1:{trap.getsockname()[1]}")
+            address = f"127.0.0.1:{trap.getsockname()[1]}"
+            await _add_passive_members(nodes, passive, address, handler_count)
             await _settle(nodes, size)
             yield Cluster(nodes, trap)
         finally:
             await asyncio.gather(*(node.shutdown() for node in nodes))
+
+
+def _handler_names(member: NodeId, count: int) -> tuple[str, ...]:
+    return tuple(f"{member.name}.get_{number}".ljust(20, "_") for number in range(count))
+
+
+async def _reply(_request: object) -> bytes:
+    return b""
 
 
 def _reachable_from(joiner: NodeId, members: list[QuicConfig]) -> list[QuicConfig]:
@@ -121,20 +133,25 @@ def _restrict_links(node: Node, joiner: NodeId, hub: NodeId) -> None:
     overlay._find_desired = find_restricted
 
 
-def _sign_passive_member(quic: QuicConfig, address: str, hub: Node) -> tuple[Records, Bundle]:
+def _sign_passive_member(
+    quic: QuicConfig, address: str, hub: Node, handler_count: int
+) -> tuple[Records, Bundle]:
     keys = Keys(quic.node_id, Signer(quic.credentials), UnsignedChecker())
     signer = MessageSigner(keys, CONFIG, wall_ms(), Recovered(), wall_ms, _driver(hub).sealer)
     signer.address = address
+    signer.app_data = AppData(handlers=_handler_names(quic.node_id, handler_count))
     update = signer.build_update(keys.key, signer.epoch, 0, MemberState.ALIVE)
     bundle = signer.build_bundle(1, [(TOPIC, b"before the join")])
     return Records((signer.build_record(0),), (update,)), bundle
 
 
-async def _add_passive_members(nodes: list[Node], passive: list[QuicConfig], address: str) -> None:
+async def _add_passive_members(
+    nodes: list[Node], passive: list[QuicConfig], address: str, handler_count: int
+) -> None:
     """Hand each member's frames straight to every node's core, which skips their verification."""
     hub = nodes[0]
     for quic in passive:
-        records, bundle = _sign_passive_member(quic, address, hub)
+        records, bundle = _sign_passive_member(quic, address, hub, handler_count)
         for node in nodes:
             driver = _driver(node)
             sender = nodes[1].id if node is hub else hub.id

@@ -9,7 +9,8 @@ from benchmarks import join
 
 @pytest.mark.slow
 def test_joiner_verifies_running_and_passive_members(tmp_path):
-    result = asyncio.run(join.measure(tmp_path, 24, after_s=0.0))
+    result = asyncio.run(join.measure(tmp_path, 24, after_s=0.0, handler_count=200))
+    assert result["handlers"] == 24 * 200
     assert result["running_members"] < 24
     assert result["known_when_ready"] == 24
     assert result["stats"]["keys_chains_checked"] == 25  # including its own
