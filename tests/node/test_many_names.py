@@ -6,6 +6,7 @@ import contextlib
 import pytest
 
 from plumtree_quic import ConfigError, MemoryStore, wire
+from plumtree_quic.driver.clocks import wall_ms
 from plumtree_quic.node.keepers.notices import Notices
 from plumtree_quic.node.rpc.transport import RpcTransport
 from plumtree_quic.proto.keepers.directory import MAX_LEDGERS_PER_IDENTITY, Directory
@@ -207,6 +208,21 @@ async def test_notices_are_sent_in_limited_batches(monkeypatch):
         await asyncio.sleep(0.5)
         assert bystander._lifecycle.groups.discovery._notices.names() == set(GROUPS[:9])
         assert (max(in_flight), len(in_flight)) == (2, 9)
+
+
+@virtual
+async def test_throttled_retirements_do_not_hold_up_descriptions(monkeypatch):
+    monkeypatch.setattr("plumtree_quic.node.keepers.notices.MAX_CALLS", 2)
+    monkeypatch.setattr("plumtree_quic.node.keepers.notices.NOTICES_BURST", 2)
+    async with cluster(1) as net:
+        async with add_groups(net.node("billing"), GROUPS[:1])[0].node:
+            await asyncio.sleep(2)
+        notices = net[0]._lifecycle.groups.discovery._notices
+        for number in range(20):
+            notices._sign(f"keep:gone{number}:00000000", bytes(16), wall_ms())
+        async with net.node("web") as web:
+            await asyncio.sleep(2)
+            assert web._lifecycle.groups.discovery._notices.names() == {GROUPS[0]}
 
 
 @virtual

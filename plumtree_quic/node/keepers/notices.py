@@ -250,7 +250,9 @@ class Notices:
                 unsent = [each for digest, each in notices.items() if digest not in peer.known]
                 # Newest first, or an older keeper could use up its ledgers on evicted notices.
                 unsent.sort(key=lambda each: (each.shape is not None, -each.signed_at))
-                del unsent[MAX_CALLS - peer.call_count :]
+                # One identity's throttled retirements must not hold up the others' descriptions.
+                retirement_count = sum(each.shape is None for each in unsent)
+                del unsent[retirement_count + MAX_CALLS - peer.call_count :]
                 peer.known.update(each.digest for each in unsent)
                 peer.call_count += len(unsent)
                 yield from ((link.peer, peer, each) for each in unsent)
