@@ -8,6 +8,7 @@ import pytest
 
 from plumtree_quic import LinkError, PlumtreeConfig, PlumtreeError, Policy, TimedOut
 from plumtree_quic.node.callbacks import Callbacks
+from plumtree_quic.node.metadata import Metadata
 from plumtree_quic.node.rpc.service import RpcService
 from plumtree_quic.node.state import NodeState
 from plumtree_quic.sim.cluster import Cluster
@@ -46,7 +47,8 @@ class Service:
     def __init__(self, host):
         self.host = host
         state = NodeState(host.id, None, phase="running", started_driver=host.driver)
-        reloader, metadata = SimpleNamespace(policy=Policy()), SimpleNamespace(update=dict)
+        reloader = SimpleNamespace(policy=Policy())
+        metadata = Metadata(NodeState(host.id, None))  # Without a driver, it publishes no records.
         size, callbacks = host.config.max_message_size, Callbacks(None)
         self.rpc = RpcService(state, size, callbacks, reloader, metadata, print, wait_while_joining)
         self.rpc.start(host.loop, host.driver.direct, seed=0)
