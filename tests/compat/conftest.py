@@ -21,6 +21,7 @@ AIOQUIC = {
     "0.4.0": "1.9.3",
     "0.5.0": "1.9.3",
     "0.6.0": "1.9.3",
+    "0.7.0": "1.9.3",
 }
 RELEASES = tuple(AIOQUIC)
 RELEASED_LIBRARIES = Path(sys.prefix) / "compat"

@@ -58,6 +58,8 @@ async def generate(target: Path, scratch: Path) -> None:
     target.mkdir(parents=True)
     for name in ("messages.db", "epoch", "peers"):
         shutil.copyfile(state / name, target / name)
+    if (state / "cluster-id").exists():  # releases before 0.7.0 do not write it
+        shutil.copyfile(state / "cluster-id", target / "cluster-id")
     expected = {"messages": published, "acknowledged": acknowledged, "peers": peers}
     (target / "expected.json").write_text(json.dumps(expected, indent=1) + "\n")
 

@@ -5,7 +5,7 @@ import socket
 import pytest
 
 from plumtree_quic import MemoryStore
-from tests.compat.conftest import since
+from tests.compat.conftest import between, since
 from tests.compat.test_wire_1_5 import assert_undisturbed, mixed  # noqa: F401
 from tests.rigs import inside
 from tests.rigs.many_names import GROUPS, HANDLERS, add_groups, add_handlers, names_seen
@@ -38,7 +38,7 @@ async def test_old_node_relays_all_names(silent_address, mixed, released):  # no
     await assert_undisturbed(old)
 
 
-@since("0.6.0")
+@between("0.6.0", "0.6.0")
 async def test_handlers_and_groups_work_beside_an_old_node(mixed, released):  # noqa: F811
     old = await mixed.member(released, "archive")
     service = await mixed.run(add_handlers(mixed.node("reader", old)))
@@ -65,7 +65,7 @@ async def test_handlers_and_groups_work_beside_an_old_node(mixed, released):  # 
     await assert_undisturbed(old)
 
 
-@since("0.6.0")
+@between("0.6.0", "0.6.0")
 async def test_last_replica_reports_the_work_of_a_publisher_that_cannot_see_it(mixed, released):  # noqa: F811
     old = await mixed.member(released, "web")
     async with mixed.node("replica-a", old) as replica:
@@ -93,7 +93,7 @@ asyncio.run(main())
 """
 
 
-@since("0.6.0")
+@between("0.6.0", "0.6.0")
 async def test_old_publisher_keeps_the_groups_that_it_can_see(mixed, released, tmp_path):  # noqa: F811
     seed = await mixed.run(mixed.node("archive", store=MemoryStore()))
     async with add_groups(mixed.node("replica-a", seed))[0].node:
