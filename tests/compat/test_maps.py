@@ -70,7 +70,7 @@ async def test_copies_converge_by_broadcast(start, released, current):
     assert await new.run("authors") == ["a=new", "b=old"]
 
 
-@since("0.3.0")
+@since("0.3.0", ci=["0.3.0", "0.4.0", "0.6.0"])
 async def test_file_survives_an_upgrade_and_a_rollback(start, release, released, current):
     copy = await start("old", released)
     await copy.run("put a 1", "put b 1", "delete b")

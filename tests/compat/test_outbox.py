@@ -127,7 +127,7 @@ async def test_messages_of_a_release_without_ledgers_enter_the_outbox(shop, rele
     assert sorted(shop.calls) == list(range(20))
 
 
-@since("0.4.0")
+@since("0.4.0", ci=["0.4.0", "0.5.0"])
 @pytest.mark.parametrize("is_declared", [False, True])
 async def test_released_keeper_serves_new_replicas_and_hands_on_its_backlog(
     shop, released, current, is_declared
@@ -148,7 +148,7 @@ async def test_released_keeper_serves_new_replicas_and_hands_on_its_backlog(
     assert sorted(shop.calls) == list(range(15))
 
 
-@since("0.4.0")
+@since("0.4.0", ci=["0.4.0", "0.5.0"])
 @pytest.mark.parametrize("deleted", ["messages", "ledgers"])
 async def test_rollback_destroys_no_declared_work(shop, released, deleted):
     shop.failing = {2, 3}
@@ -172,7 +172,7 @@ async def test_rollback_destroys_no_declared_work(shop, released, deleted):
     assert sorted(shop.calls) == list(range(12))
 
 
-@since("0.4.0")
+@since("0.4.0", ci=["0.4.0", "0.5.0"])
 async def test_released_replica_works_off_the_outbox(shop, released, current):
     def finished():
         lines = (shop.folder / "calls").read_text().splitlines()

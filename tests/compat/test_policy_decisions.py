@@ -12,7 +12,7 @@ from tests.compat.conftest import HERE, since
 
 
 @pytest.mark.slow
-@since("0.6.0")
+@since("0.6.0", ci=[])
 def test_decisions_and_warnings_are_unchanged(released, current):
     command = [sys.executable, HERE / "policy_decisions.py", "1", "150"]
     old, new = (

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from plumtree_quic.security.certs import DevCa
-from tests.compat.conftest import HERE
+from tests.compat.conftest import HERE, since
 from tests.compat.member import FORMS
 from tests.rigs.pki import Pki
 from tests.rigs.waiting import WAIT_S
@@ -78,6 +78,7 @@ def delivery_lines(name, *words):
 
 
 @pytest.mark.slow
+@since("0.1.0", ci=["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.6.0"])
 async def test_old_and_new_nodes_interoperate_through_a_rolling_upgrade(
     release, released, current, tmp_path, cluster
 ):

@@ -12,7 +12,7 @@ from tests.rigs.site import Site
 from tests.rigs.tracing import Traced
 from tests.rigs.waiting import WAIT_S, until
 
-pytestmark = [pytest.mark.slow, since("0.2.0")]
+pytestmark = [pytest.mark.slow, since("0.2.0", ci=["0.2.0", "0.3.0", "0.4.0"])]
 
 OLD_NODE = """
 import asyncio, sys

@@ -32,7 +32,7 @@ def results():
 
 
 @pytest.mark.slow
-@since("0.3.0")
+@since("0.3.0", ci=["0.3.0", "0.4.0", "0.6.0"])
 def test_programs_send_what_they_sent_before(release, released, results, tmp_path):
     command = [sys.executable, typed_programs.__file__]
     before = json.loads(subprocess.check_output(command, env=released, cwd=tmp_path))
