@@ -18,6 +18,8 @@ from plumtree_quic.proto.effects import Missed
 
 # A gap that is younger than this may be ordinary reordering, which no IHAVE has revealed yet.
 REORDER_WINDOW_S = 2.0
+# Limits the streams that unsigned digests can pass to `expect`. As many as a baseline can have.
+MAX_EXPECTED_STREAMS = 16_384
 
 
 @attrs.define(eq=False, repr=False)
@@ -51,6 +53,8 @@ class LostMessageCounter:
     _deadlines: dict[StreamKey, tuple[float, int]] = attrs.field(factory=dict)
     # The start of each stream's lowest large message that has had a chunk since the last scan.
     _first_chunked: dict[StreamKey, int] = attrs.field(factory=dict)
+    # The first message of each stream that is known not to be history.
+    _expected_from: dict[StreamKey, int] = attrs.field(factory=dict)
     _missed: list[Missed] = attrs.field(factory=list)
 
     def on_joined(self, now: float) -> None:
@@ -64,11 +68,22 @@ class LostMessageCounter:
 
         The baseline can be incomplete, because the peer that supplied it may have just joined too.
         But this soon after the join, peers still cache whatever was published since. The messages
-        that are missing before an older origin's first bundle are therefore history.
+        that are missing before an older origin's first bundle are therefore history. That does
+        not hold for a restarted node's backlog, which can expire at any moment (see `expect`).
         """
         is_first = stream.origin.active_at == inf and bundle.epoch <= self._started_ms
         if is_first or bundle.signed_at < self._started_ms:
-            stream.settled_through = max(stream.settled_through, bundle.first - 1)
+            first = min(bundle.first, self._expected_from.get(stream.key, bundle.first))
+            stream.settled_through = max(stream.settled_through, first - 1)
+
+    def expect(self, key: StreamKey, first: int, now: float) -> None:
+        """Record that a stream's messages from `first` on are not history, even if so settled."""
+        has_room = key in self._expected_from or len(self._expected_from) < MAX_EXPECTED_STREAMS
+        if now >= self.joining_until or not has_room:
+            return
+        self._expected_from[key] = min(first, self._expected_from.get(key, first))
+        if (stream := self._streams.get(key)) is not None:
+            stream.settled_through = min(stream.settled_through, first - 1)
 
     def schedule(self, now: float) -> None:
         """Schedule a scan. Called `interval_s` after a message arrives."""

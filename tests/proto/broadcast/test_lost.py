@@ -179,6 +179,33 @@ def test_gap_right_after_a_join_is_counted_unless_it_may_be_history(
     assert scan(lost) + scan(lost) == expected
 
 
+@pytest.mark.parametrize("is_overtaken", [False, True])
+def test_expected_messages_are_not_taken_for_history(is_overtaken):
+    lost, stream = counter((11, 11))
+    if is_overtaken:
+        lost.skip_history(stream, bundle(11))
+    lost.expect(stream.key, 4, 0.0)
+    lost.expect(stream.key, 8, 0.0)
+    lost.skip_history(stream, bundle(11))
+    assert scan(lost) + scan(lost) == 7
+
+
+def test_late_offer_does_not_make_a_gap_count_again():
+    lost, stream = counter((11, 11))
+    lost.on_joined(0.0)
+    assert scan(lost) + scan(lost) == 10
+    lost.expect(stream.key, 1, 2 * TTL_S)
+    assert scan(lost) + scan(lost) == 0
+
+
+def test_expected_streams_are_limited(monkeypatch):
+    monkeypatch.setattr("plumtree_quic.proto.broadcast.lost.MAX_EXPECTED_STREAMS", 3)
+    lost, _ = counter()
+    for epoch in range(10):
+        lost.expect((key("false"), epoch), 1, 0.0)
+    assert len(lost._expected_from) == 3
+
+
 def test_stopping_node_does_not_count_a_gap_that_has_just_opened():
     net = after_outage(2 * TTL_S)
     net.publish("b")
