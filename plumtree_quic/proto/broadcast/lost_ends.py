@@ -23,6 +23,8 @@ from plumtree_quic.proto.effects import Missed
 QUIET_INTERVALS = 1.5
 # Beyond this, the oldest end is counted at once. As many streams as a baseline can have.
 MAX_ENDS = 16_384
+# The latest sources that an end remembers. A peer can return under any number of instance names.
+MAX_SOURCES = 8
 # The most messages per report. A float, as in Prometheus, ignores small additions to a huge count.
 MAX_COUNT = 1 << 20
 
@@ -38,7 +40,7 @@ class _End:
         announced_at: when `last` was raised.
         held_at: when a peer last said that it holds one of them.
         stalled_at: since when `first` has stayed the same, as far as the scans show.
-        claims: the last message according to each source.
+        claims: the last message according to each source, ending with the latest source.
     """
 
     first: int
@@ -62,6 +64,7 @@ class LostEnds:
 
     Attributes:
         check_at: time of the next scan; inf if none is scheduled.
+        missed: what `pop_missed` will return. Any claim can add to it, by evicting an end.
     """
 
     _interval_s: float
@@ -73,7 +76,7 @@ class LostEnds:
     _ends: dict[StreamKey, _End] = attrs.field(factory=dict)
     # The latest MAX_ENDS claims that were counted, oldest first.
     _counted: dict[tuple[StreamKey, _Source, int], None] = attrs.field(factory=dict)
-    _missed: list[Missed] = attrs.field(factory=list)
+    missed: list[Missed] = attrs.field(factory=list)
 
     def on_announced(self, peer: NodeId, key: StreamKey, last: int, now: float) -> None:
         """Record a peer's claim that it holds the message `last` of a stream."""
@@ -100,7 +103,9 @@ class LostEnds:
         elif last > end.last:
             end.last = last
             end.announced_at = now
-        end.claims[source] = max(last, end.claims.get(source, 0))
+        end.claims[source] = max(last, end.claims.pop(source, 0))
+        if len(end.claims) > MAX_SOURCES:
+            del end.claims[next(iter(end.claims))]
         return end
 
     def check(self, now: float, *, is_uncertain: bool) -> None:
@@ -138,7 +143,7 @@ class LostEnds:
         first = self._first_unseen(key)
         if end is None or first > end.last:
             return
-        self._missed.append(Missed.of_gaps(key, [(first, min(end.last, first + MAX_COUNT - 1))]))
+        self.missed.append(Missed.of_gaps(key, [(first, min(end.last, first + MAX_COUNT - 1))]))
         for source, last in end.claims.items():
             self._counted[key, source, last] = None
         while len(self._counted) > MAX_ENDS:
@@ -146,8 +151,8 @@ class LostEnds:
 
     def pop_missed(self) -> list[Missed]:
         """Return the messages that were counted since the last call, by stream."""
-        missed = self._missed
-        self._missed = []
+        missed = self.missed
+        self.missed = []
         return missed
 
     def _first_unseen(self, key: StreamKey) -> int:

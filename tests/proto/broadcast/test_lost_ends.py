@@ -5,10 +5,12 @@ from math import inf
 import pytest
 
 from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.broadcast import Announcement, Digest, DigestEntry, IHave
 from plumtree_quic.proto.broadcast import lost_ends
-from plumtree_quic.proto.broadcast.lost_ends import MAX_COUNT, LostEnds
+from plumtree_quic.proto.broadcast.lost_ends import MAX_COUNT, MAX_SOURCES, LostEnds
 from plumtree_quic.proto.broadcast.streams import Origin, Stream
-from tests.rigs.broadcast import key, node
+from plumtree_quic.proto.effects import Missed
+from tests.rigs.broadcast import core, key, node
 
 INTERVAL_S = 60.0
 MAX_WAIT_S = 300.0
@@ -115,3 +117,31 @@ def test_flood_of_false_announcements_is_bounded_and_displaces_no_report(monkeyp
     assert len(ends._ends) == 3
     assert scan_twice(ends) == [(11, 15)] + [(1, MAX_COUNT)] * 10
     assert len(ends._counted) == 3
+
+
+@pytest.mark.parametrize(
+    "claim",
+    [
+        lambda tree, key: tree.receive(PEER, IHave((Announcement(*key, 1, 1, 1),)), 0.0),
+        lambda tree, key: tree.receive(PEER, Digest((DigestEntry(*key, ((1, 1),)),)), 0.0),
+        lambda tree, key: tree.on_queried(PEER, key, 1, 0.0),
+    ],
+    ids=["ihave", "digest", "query"],
+)
+def test_evicted_ends_are_reported_at_once_instead_of_piling_up(monkeypatch, claim):
+    monkeypatch.setattr(lost_ends, "MAX_ENDS", 3)
+    tree = core()
+    tree.baseline.mark_rejoined()
+    tree.link_up(PEER, 0.0)
+    keys = [(key("false"), epoch) for epoch in range(1_000, 1_010)]
+    effects = [effect for each in keys for effect in claim(tree, each)]
+    assert [each.stream for each in effects if isinstance(each, Missed)] == keys[:-3]
+    assert (tree.lost_ends.missed, tree.stats()["tree_ids_missed"]) == ([], 7)
+
+
+def test_end_remembers_only_its_latest_sources():
+    ends, _ = counter((1, 10))
+    peers = [PEER.with_instance(str(number)) for number in range(100)]
+    for peer in peers:
+        ends.on_announced(peer, KEY, 15, 0.0)
+    assert [peer for peer, _ in ends._ends[KEY].claims] == peers[-MAX_SOURCES:]
