@@ -3,7 +3,8 @@
 A publisher with a store starts each epoch by naming the last message of the previous one, however
 long ago that was. The core forgets a departed origin within minutes, and a node that joined after
 that has never heard of it. One record per origin therefore outlives the core's state, and is saved
-among the store's outbox values, which older releases ignore.
+among the store's outbox values, which older releases ignore. The origin's earlier epochs are kept
+in memory too, because a peer with a longer retention offers them again whenever the origin returns.
 
 A node waits for an epoch that began before its first join only if it has seen that epoch running,
 or a peer knows of its messages. Without a store, every start is a first join. The time of the join
@@ -25,6 +26,8 @@ logger = logging.getLogger("plumtree_quic")
 
 # Enough for every member of a large cluster, and for several times as many departed ones.
 MAX_ORIGINS = 4_096
+# The epochs that are remembered besides each origin's latest, in total. Not tuned.
+MAX_EARLIER_EPOCHS = 4_096
 
 _PREFIX = "epoch "
 _JOINED = _PREFIX + "joined"
@@ -49,12 +52,17 @@ class PastEpochs:
     _saved_joined_epoch: int = 0
     # (epoch, last sequence number or 0) by origin, in the order of their last update.
     _records: dict[MemberKey, tuple[int, int]] = attrs.field(factory=dict)
+    # The last sequence number by (origin, epoch), for epochs before the one in `_records`.
+    _earlier: dict[tuple[MemberKey, int], int] = attrs.field(factory=dict)
+    # `_earlier` may lack epochs up to this one, which were evicted or seen by an earlier process.
+    _forgotten_through: int = 0
     # Corrupt values, which are deleted once the store has recorded that the join is unknown.
     _corrupt_names: set[str] = attrs.field(factory=set)
 
     def restore(self, values: Mapping[str, bytes], epoch: int, *, joined: bool) -> dict[str, bytes]:
         """Load this class's outbox values, and return the others. `epoch` is this node's own."""
         self._joined_epoch = 0 if joined else epoch
+        self._forgotten_through = epoch
         for name, data in values.items():
             if name == _JOINED and len(data) == _JOINED_FORMAT.size:
                 (self._joined_epoch,) = _JOINED_FORMAT.unpack(data)
@@ -82,7 +90,17 @@ class PastEpochs:
     def seen_through(self, origin: MemberKey, epoch: int) -> int:
         """Return the last message that this node saw in an expired epoch, or 0."""
         past_epoch, last = self._records.get(origin, (0, 0))
-        return last if past_epoch == epoch else 0
+        return last if past_epoch == epoch else self._earlier.get((origin, epoch), 0)
+
+    def may_have_seen(self, origin: MemberKey, epoch: int) -> bool:
+        """Whether an epoch's record may be gone, after a later one of its origin replaced it."""
+        past_epoch, last = self._records.get(origin, (0, 0))
+        is_replaced = last > 0 and epoch < past_epoch
+        return (
+            is_replaced
+            and epoch <= self._forgotten_through
+            and (origin, epoch) not in self._earlier
+        )
 
     def predates_join(self, origin: MemberKey, epoch: int) -> bool:
         """Whether an epoch began before this node first joined, and was never seen running."""
@@ -98,8 +116,11 @@ class PastEpochs:
             self.record(origin, epoch, 0)
 
     def record(self, origin: MemberKey, epoch: int, last: int) -> None:
-        """Record the last message that this node saw in an epoch, unless it knows a later one."""
-        if (epoch, last) <= self._records.get(origin, (0, 0)):
+        """Record the last message that this node saw in an epoch."""
+        latest = self._records.get(origin, (0, 0))
+        if epoch != latest[0]:
+            self._record_earlier(origin, *min(latest, (epoch, last)))
+        if (epoch, last) <= latest:
             return
         self._records.pop(origin, None)
         self._records[origin] = epoch, last
@@ -109,6 +130,14 @@ class PastEpochs:
             # Without its record, the epoch would seem to predate the join, which could hide a gap.
             self._limit_joined_epoch(self._records.pop(oldest)[0])
             self._forget(_PREFIX + oldest.hex())
+
+    def _record_earlier(self, origin: MemberKey, epoch: int, last: int) -> None:
+        if last > self._earlier.get((origin, epoch), 0):
+            self._earlier[origin, epoch] = last
+        if len(self._earlier) > MAX_EARLIER_EPOCHS:
+            oldest = next(iter(self._earlier))
+            del self._earlier[oldest]
+            self._forgotten_through = max(self._forgotten_through, oldest[1])
 
     def _limit_joined_epoch(self, epoch: int) -> None:
         self._joined_epoch = min(self._joined_epoch, epoch)

@@ -124,6 +124,11 @@ class Streams:
                 return True
         return broadcasts.baseline.expects_more(origin, epoch, before_seq, now)
 
+    def is_offered(self, stream: StreamKey, before_seq: int | None) -> bool:
+        """Return whether a peer offers a missing message below `before_seq`, requested or not."""
+        limit = inf if before_seq is None else before_seq
+        return self._driver.core.broadcasts.first_offered(stream) < limit
+
     def expects_earlier(self, origin: MemberKey, since: int, epoch: int, now: float) -> bool:
         """Return whether a peer may offer messages of the epochs from `since` up to `epoch`."""
         return self._driver.core.expects_earlier(origin, since, epoch, now)
@@ -208,6 +213,8 @@ class Streams:
         """
         if first > 1 or self.highest_seen(stream):
             return False
+        if self.past_epochs.may_have_seen(*stream):
+            return True
         # A node that has restarted is owed the streams that began during its outage.
         has_predecessor = self._driver.core.broadcasts.baseline.has_predecessor
         may_have_missed = has_predecessor and not self.had_expired_at_join(stream[1])

@@ -38,6 +38,31 @@ def test_latest_position_survives_a_restart(store):
     assert (epochs.seen_through(A, 50), epochs.seen_through(A, 40)) == (7, 0)
 
 
+def test_earlier_epochs_of_an_origin_are_remembered_in_any_order():
+    epochs = start(MemoryStore(), 100, joined=False)
+    for epoch, last in [(110, 1), (140, 4), (120, 2)]:
+        epochs.record(A, epoch, last)
+    assert [epochs.seen_through(A, each) for each in (110, 120, 130, 140)] == [1, 2, 0, 4]
+    assert not epochs.may_have_seen(A, 130)
+
+
+def test_earlier_epochs_may_have_been_seen_before_a_restart(store):
+    epochs = start(store, 200)
+    epochs.record(A, 210, 1)
+    epochs.record(A, 220, 2)
+    epochs = start(store, 300)
+    assert [each for each in (210, 220, 230) if epochs.may_have_seen(A, each)] == [210]
+
+
+def test_earlier_epochs_are_limited(monkeypatch):
+    monkeypatch.setattr(past_epochs, "MAX_EARLIER_EPOCHS", 2)
+    epochs = start(MemoryStore(), 100, joined=False)
+    for epoch in (110, 120, 140, 150):
+        epochs.record(A, epoch, 1)
+    assert [each for each in (110, 120, 130, 140) if epochs.seen_through(A, each)] == [120, 140]
+    assert [each for each in (110, 120, 130, 140) if epochs.may_have_seen(A, each)] == [110]
+
+
 def test_store_of_an_older_release_does_not_say_when_the_node_joined():
     store = MemoryStore()
     start(store, 100).on_member(A, 50, 100)

@@ -8,7 +8,15 @@ from random import Random
 import pytest
 
 from plumtree_quic import MemoryStore, PlumtreeConfig, StorageConfig
-from plumtree_quic.messages.broadcast import Announcement, Digest, DigestEntry, Graft, IHave
+from plumtree_quic.messages.broadcast import (
+    Announcement,
+    CoverageQuery,
+    Digest,
+    DigestEntry,
+    Gossip,
+    Graft,
+    IHave,
+)
 from plumtree_quic.proto.broadcast.expiry import CLOCK_SKEW_S
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
@@ -26,6 +34,9 @@ CONFIG = quiet_config(
 )
 # Long enough for the peers to evict a message, and for three scans.
 SETTLED_S = 5 * TTL_S
+# Long enough for a node to forget a publisher that has left.
+FORGOTTEN_S = RETENTION_S + 6 * CLOCK_SKEW_S
+NAMES_MESSAGES = (CoverageQuery, Digest, Gossip, IHave)
 
 
 class Reader(Losses):
@@ -230,6 +241,53 @@ async def test_history_that_only_an_archive_remembers_raises_no_alarm(has_restar
             await asyncio.sleep(3 * RETENTION_S)
             assert reader.node.stats()["gate_refused"] > 0
         assert reader.counts == {}
+
+
+async def run_job(net):
+    async with net.node("job") as job:
+        await job.ready()
+        for _ in range(20):
+            await job.broadcast_many([b"x"] * 20, "data")
+            await asyncio.sleep(0.1)
+
+
+@pytest.mark.parametrize("has_restarted", [False, True])
+@virtual
+async def test_returning_publisher_raises_no_alarm_for_its_earlier_runs(has_restarted):
+    disk = Disk(retention_s=RETENTION_S) if has_restarted else None
+    async with cluster(0, config=CONFIG) as net, contextlib.AsyncExitStack() as stack:
+        await net.node("archive", store=MemoryStore(retention_s=86_400)).start()
+        reader = await stack.enter_async_context(reading(net, store=disk))
+        for _ in range(3):
+            await run_job(net)
+        await asyncio.sleep(FORGOTTEN_S)
+        assert len(reader.received) == 1_200
+        if has_restarted:
+            await stack.aclose()
+            reader = await stack.enter_async_context(reading(net, store=disk))
+        reader.received.clear()
+        await run_job(net)
+        await asyncio.sleep(FORGOTTEN_S)
+        assert (len(reader.received), reader.counts) == (400, {})
+
+
+@virtual
+async def test_run_that_was_wholly_missed_raises_an_alarm_even_after_a_later_one():
+    async with cluster(1, config=CONFIG) as net, reading(net) as reader:
+        archive = net.node("archive", store=MemoryStore(retention_s=86_400))
+        await archive.start()
+        restore = filter_frames(reader.node, lambda _, frame: type(frame) not in NAMES_MESSAGES)
+        await run_job(net)
+        await asyncio.sleep(SETTLED_S)
+        restore()
+        restore = filter_frames(reader.node, lambda _, frame: type(frame) is not Digest)
+        await run_job(net)
+        await asyncio.sleep(FORGOTTEN_S)
+        assert (len(reader.received), reader.counts) == (400, {})
+        restore()
+        await run_job(net)
+        await asyncio.sleep(FORGOTTEN_S)
+        assert reader.counts["tree_ids_missed"] > 0
 
 
 @virtual
