@@ -217,6 +217,7 @@ def release_held(
             or subscription.awaits_key((origin, epoch))
             or chunks.has_incomplete(origin, epoch)
             or streams.expects_more((origin, epoch), before_seq, now)
+            or streams.is_offered((origin, epoch), before_seq)
         )
 
     subscription.release_ready(seen_through, is_awaited, now, has_baseline=streams.has_baseline)

@@ -92,16 +92,78 @@ def test_gap_is_reported_in_order_after_the_timeout():
     assert seqs(rig.put(5)) == [5]
 
 
-def test_each_gap_has_its_own_timeout():
+def test_gap_is_timed_from_the_first_message_behind_it():
     rig = Rig()
     rig.put(1)
     rig.put(3)
     rig.now += HOLD_S / 2
     rig.put(5)
     assert seqs(rig.advance(HOLD_S / 2)) == [MissingRange(A, 1, 2, 2), 3]
-    # The timeout for message 4 starts now.
-    assert rig.advance(HOLD_S - 0.1) == []
-    assert seqs(rig.advance(0.1)) == [MissingRange(A, 1, 4, 4), 5]
+    assert rig.advance(HOLD_S / 2 - 0.25) == []
+    assert seqs(rig.advance(0.25)) == [MissingRange(A, 1, 4, 4), 5]
+
+
+def behind_gaps(*held):
+    rig = Rig()
+    for seq in (1, *held):
+        rig.put(seq)
+    return rig
+
+
+def gap(seq, epoch=1):
+    return MissingRange(A, epoch, seq, seq)
+
+
+def test_gaps_time_out_concurrently():
+    rig = behind_gaps(*range(3, 19, 2))
+    assert rig.advance(HOLD_S - 0.25) == []
+    assert seqs(rig.advance(0.25)) == [gap(seq) if seq % 2 == 0 else seq for seq in range(2, 18)]
+
+
+def test_gaps_of_consecutive_epochs_time_out_concurrently():
+    rig = behind_gaps(3)
+    rig.put(1, epoch=2, previous=(1, 3))
+    rig.put(3, epoch=2)
+    assert seqs(rig.advance(HOLD_S)) == [gap(2), 3, 1, gap(2, epoch=2), 3]
+
+
+def test_offered_gap_is_awaited_until_its_message_arrives():
+    rig = behind_gaps(3, 5)
+    rig.missing[A, 1] = [4]
+    assert seqs(rig.advance(HOLD_S)) == [gap(2), 3]
+    assert rig.advance(HOLD_S / 2) == []
+    assert seqs(rig.put(4)) == [4, 5]
+
+
+def test_offered_gap_is_awaited_only_while_the_offer_lasts():
+    rig = behind_gaps(3, 5)
+    rig.missing[A, 1] = [4]
+    rig.advance(HOLD_S)
+    rig.missing.clear()
+    assert seqs(rig.advance(1)) == [gap(4), 5]
+
+
+def test_offer_that_is_never_kept_times_out():
+    rig = behind_gaps(3, 5)
+    rig.missing[A, 1] = [4]
+    rig.advance(HOLD_S)
+    assert seqs(rig.advance(HOLD_S)) == [gap(4), 5]
+
+
+def test_backlog_that_keeps_arriving_has_no_gap_even_between_offers():
+    rig = behind_gaps(10)
+    for seq in range(2, 9):
+        assert rig.advance(HOLD_S / 2) == []
+        assert seqs(rig.put(seq)) == [seq]
+    assert seqs(rig.put(9)) == [9, 10]
+
+
+def test_gap_that_is_being_filled_outlasts_an_earlier_one():
+    rig = behind_gaps(3, 6)
+    rig.now += HOLD_S / 2
+    rig.put(4)
+    assert seqs(rig.advance(HOLD_S / 2)) == [gap(2), 3, 4]
+    assert seqs(rig.put(5)) == [5, 6]
 
 
 def test_message_that_arrives_after_its_gap_is_dropped_as_late():
