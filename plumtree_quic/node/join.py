@@ -1,4 +1,8 @@
-"""Joins a cluster through seeds, for `Node.join` or in the background for `Node(seeds=...)`."""
+"""Joins a cluster through seeds, for `Node.join` or in the background for `Node(seeds=...)`.
+
+No seed can be heard while the application blocks the event loop, so the timeouts of this module
+leave that time out.
+"""
 
 import asyncio
 import logging
@@ -24,6 +28,9 @@ HANDSHAKE_RETRY_WAIT_S = 1.0
 # together should be up by then. A dial sends packets at 0, 0.2, 0.6, 1.4 and 3 s, so the last
 # packet has half a second to get a response.
 SEED_TIMEOUT_S = 3.5
+# Buffered broadcasts wait for a seed only this long. The node must not have given up on its seeds
+# when they return, because the application may start one next.
+SEED_WAIT_S = 1.5
 # If this node is itself a seed, it may be the first node of the cluster, so `join` gives up on the
 # other seeds after this long.
 FIRST_NODE_WAIT_S = 5.0
@@ -33,6 +40,8 @@ POLL_INTERVAL_S = 0.25
 MEMBER_LIST_TIMEOUT_S = 10.0
 # Log the seeds that are still unresponsive after this long, which is enough for two dial attempts.
 UNRESPONSIVE_SEEDS_WARNING_S = 10.0
+# Ticks are a second apart, or two if reading the CRLs hangs. After this long, the loop was blocked.
+MAX_TICK_INTERVAL_S = 2.5
 MAX_LOGGED_SEEDS = 10
 
 
@@ -50,7 +59,10 @@ class Joiner:
     _seed_dialer: Seeds
     _seeds: Sequence[str]
     is_automatic: bool
-    _started_at: float = attrs.field(factory=lambda: time.monotonic())  # noqa: PLW0108 - tests patch it
+    _ticked_at: float = attrs.field(factory=lambda: time.monotonic())  # noqa: PLW0108 - tests patch it
+    # The time since the start, without the ticks during which the event loop was blocked.
+    _unblocked_s: float = 0.0
+    _was_blocked: bool = False
     _has_logged_seeds: bool = False
 
     async def join(self, seeds: Collection[str], timeout_s: float | None) -> int:
@@ -60,15 +72,15 @@ class Joiner:
             return 0
         self._status.has_join_started = True
         started_at = time.monotonic()
-        give_up_at = started_at + FIRST_NODE_WAIT_S
+        waited_s = 0.0
         try:
             async with asyncio.timeout(timeout_s):
                 while not (progress := self.progress(other_seeds)).has_response:
                     # Dialing may reveal that a seed's name resolves to this node.
                     may_be_first = not progress.own_seeds.isdisjoint(seeds)
-                    if may_be_first and time.monotonic() >= give_up_at:
+                    if may_be_first and waited_s >= FIRST_NODE_WAIT_S:
                         return 0
-                    await self._state.peer_waiters.wait(FIRST_NODE_WAIT_S / 5)
+                    waited_s += await self._poll()
         except TimeoutError:
             hint = ": check that a node is listening there and that UDP is not blocked"
             error = self.progress().last_error
@@ -92,6 +104,13 @@ class Joiner:
             progress = self.progress(other_seeds)
         return progress.accepted_count
 
+    async def _poll(self, timeout_s: float = POLL_INTERVAL_S) -> float:
+        """Wait for progress, and return how long that took, without any time past the timeout."""
+        loop = asyncio.get_running_loop()
+        started_at = loop.time()
+        await self._state.peer_waiters.wait(timeout_s)
+        return min(loop.time() - started_at, timeout_s)
+
     def progress(self, seeds: Collection[str] = ()) -> JoinProgress:
         """Return the state of the join, and of the dials to `seeds`."""
         self._state.driver()  # raises if the node is not running
@@ -112,21 +131,24 @@ class Joiner:
         self._status.has_join_started = True
         return True
 
-    async def wait_for_seeds(self) -> None:
+    async def wait_for_seeds(self, on_slow: Callable[[], None]) -> None:
         """Wait until a seed responds, or all have been unresponsive for SEED_TIMEOUT_S.
 
-        The timeout starts once all seed names are resolved. Dialing continues afterward.
+        The timeout starts once all seed names are resolved. Dialing continues afterward. `on_slow`
+        is called if none has responded within SEED_WAIT_S.
         """
         other_seeds = self.progress(self._seeds).others
-        deadline = time.monotonic() + SEED_TIMEOUT_S
+        waited_s = 0.0
+        limit_s = SEED_TIMEOUT_S
         try:
             while not _has_joined(progress := self.progress(other_seeds)):
-                now = time.monotonic()
                 if not progress.are_resolved:
-                    deadline = now + SEED_TIMEOUT_S
-                if now >= deadline:
+                    limit_s = waited_s + SEED_TIMEOUT_S
+                if waited_s >= limit_s:
                     return
-                await self._state.peer_waiters.wait(min(deadline - now, POLL_INTERVAL_S))
+                if waited_s >= SEED_WAIT_S:
+                    on_slow()
+                waited_s += await self._poll(min(limit_s - waited_s, POLL_INTERVAL_S))
             await asyncio.sleep(OTHER_SEEDS_WAIT_S)
         finally:
             self._status.has_join_finished = True
@@ -134,22 +156,38 @@ class Joiner:
 
     async def wait_for_members(self, condition: Callable[[], bool]) -> None:
         """Wait for `condition`, but stop once the node has joined and fetched the member list."""
-        deadline = time.monotonic() + MEMBER_LIST_TIMEOUT_S
+        waited_s = 0.0
         auto_join = self.is_automatic and bool(self._seeds)
-        while time.monotonic() < deadline:
+        while waited_s < MEMBER_LIST_TIMEOUT_S:
             self._state.driver()  # raises if the node has stopped meanwhile
             status = self._status
             is_joining = auto_join and status.has_join_started and not status.has_join_finished
             if condition() or not (is_joining or self.progress().is_fetching_members):
                 return
-            await self._state.peer_waiters.wait(POLL_INTERVAL_S)
+            waited_s += await self._poll()
 
     def tick(self) -> None:
         """Log unresponsive seeds after UNRESPONSIVE_SEEDS_WARNING_S. Called once a second."""
-        if time.monotonic() - self._started_at >= UNRESPONSIVE_SEEDS_WARNING_S:
-            self.log_silent_seeds()
+        self._count_time()
+        if self._unblocked_s >= UNRESPONSIVE_SEEDS_WARNING_S:
+            self._log_silent_seeds()
 
-    def log_silent_seeds(self) -> None:
+    def on_leave(self) -> None:
+        """Log the seeds if the node has never had a link, unless it gave them no time."""
+        self._count_time()
+        is_cut_short = self._was_blocked and not self._status.has_join_finished
+        if self.is_automatic and not (is_cut_short or self.progress().has_connected):
+            self._log_silent_seeds()
+
+    def _count_time(self) -> None:
+        now = time.monotonic()
+        if now - self._ticked_at > MAX_TICK_INTERVAL_S:
+            self._was_blocked = True
+        else:
+            self._unblocked_s += now - self._ticked_at
+        self._ticked_at = now
+
+    def _log_silent_seeds(self) -> None:
         """Log unresponsive or unused seeds, at most once."""
         if self._has_logged_seeds:
             return

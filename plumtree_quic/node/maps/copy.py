@@ -142,6 +142,7 @@ class MapCopy:
                     )
         except TimeoutError:
             raise TimedOut(f"the change to map {self.name!r} timed out, but may still take effect")
+        await self._broadcaster.yielder.yield_if_due()
 
     def _check_writable(self) -> None:
         policy = self.node.driver_for_broadcast().policy

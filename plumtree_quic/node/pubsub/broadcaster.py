@@ -20,6 +20,7 @@ from plumtree_quic.api.dead_letters import (
 )
 from plumtree_quic.api.message import Message
 from plumtree_quic.api.subscribe import Topics
+from plumtree_quic.concurrency.yielding import Yielder
 from plumtree_quic.config.arguments import check_string, check_timeout, check_topic
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.driver.publish.publisher import Publisher
@@ -60,6 +61,8 @@ class Broadcaster:
         outbox_limit: raises OutboxFull for declared work that does not fit, if there is any.
         reject_reason: why peers would reject this node's signatures, or "" if they would not.
         stall: tracks how long publishing has been blocked.
+        yielder: for the application's calls, once their messages are accepted. Yielding any earlier
+            would let a concurrent call overtake them.
         publisher: set by `start`. It does not check that the node is running.
     """
 
@@ -71,6 +74,7 @@ class Broadcaster:
     outbox_limit: "OutboxLimit | None" = None
     reject_reason: str = ""
     stall: PublishStall = attrs.field(factory=PublishStall)
+    yielder: Yielder = attrs.field(factory=Yielder)
     # Validated topics that `_policy` allows this node to publish to.
     _allowed_topics: set[str] = attrs.field(factory=set)
     _policy: Policy | None = None
@@ -311,12 +315,12 @@ class Broadcaster:
 
         The messages are already accepted, so a timeout only ends the wait.
         """
-        seed_deadline = min(deadline, buffer.seed_deadline)
         with contextlib.suppress(TimedOut):
-            await self._wait_with_deadline(buffer.closed.wait(), seed_deadline, "", "seeds")
-            await self._wait_with_deadline(buffer.done.wait(), deadline, "")
-            if buffer.sent_through < last_seq:
-                self._raise_closed("the node was shut down before the broadcast was fully sent")
+            await self._wait_with_deadline(buffer.seed_wait_over.wait(), deadline, "", "seeds")
+            if buffer.closed.is_set():
+                await self._wait_with_deadline(buffer.done.wait(), deadline, "")
+                if buffer.sent_through < last_seq:
+                    self._raise_closed("the node was shut down before the broadcast was fully sent")
         self.stall.since = math.inf
 
     async def _send_large(

@@ -1,7 +1,6 @@
 """Buffers broadcasts until the node has joined the cluster, then sends them."""
 
 import asyncio
-import time
 from collections import deque
 from collections.abc import Sequence
 
@@ -13,10 +12,6 @@ from plumtree_quic.messages.keys import Provenance
 from plumtree_quic.node.pubsub.receipt import Receipt, make_receipt, update_epoch
 from plumtree_quic.node.state import NodeState
 from plumtree_quic.proto.flow.window import INITIAL_BYTES
-
-# Calls wait for a seed only this long after the start. The node must not have given up on its seeds
-# when they return (SEED_TIMEOUT_S in node/join.py), because the application may start one next.
-SEED_WAIT_S = 1.5
 
 
 @structs.frozen
@@ -39,7 +34,7 @@ class JoinBuffer:
     Attributes:
         closed: set once the buffer accepts no more messages, because it is flushed or abandoned.
         done: set once the buffer has been flushed or abandoned.
-        seed_deadline: the monotonic time until which a buffered call waits for a seed.
+        seed_wait_over: set with `closed`, or earlier if the seeds are too slow to wait for.
         sent_through: the sequence number of the last message that has left the buffer.
     """
 
@@ -48,7 +43,7 @@ class JoinBuffer:
     _max_messages: int
     closed: asyncio.Event = attrs.field(factory=asyncio.Event)
     done: asyncio.Event = attrs.field(factory=asyncio.Event)
-    seed_deadline: float = attrs.field(factory=lambda: time.monotonic() + SEED_WAIT_S)
+    seed_wait_over: asyncio.Event = attrs.field(factory=asyncio.Event)
     sent_through: int = 0
     _entries: deque[_BufferedBroadcast] = attrs.field(factory=deque)
     _count: int = 0
@@ -94,6 +89,7 @@ class JoinBuffer:
     async def flush(self) -> None:
         """Send all buffered messages in order."""
         self.closed.set()
+        self.seed_wait_over.set()
         while self._entries:
             await self._send(self._entries.popleft())
 
@@ -101,6 +97,7 @@ class JoinBuffer:
         """Wake the waiting calls. Any message that has not been flushed is abandoned."""
         self._publisher.set_hurried(False)
         self.closed.set()
+        self.seed_wait_over.set()
         self.done.set()
 
     def hurry(self) -> None:

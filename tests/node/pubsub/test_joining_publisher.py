@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from plumtree_quic import NodeClosed, PlumtreeConfig, TimedOut
-from plumtree_quic.node.pubsub.join_buffer import SEED_WAIT_S
+from plumtree_quic.node.join import SEED_WAIT_S
 from plumtree_quic.proto.flow.window import INITIAL_BYTES
 from plumtree_quic.testing import cluster
 from tests.rigs import inside

@@ -11,11 +11,12 @@ from plumtree_quic import ConfigError, Gap, MemoryStore, Message, NodeClosed, No
 from plumtree_quic.api.message import AlreadyDone
 from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.api.work import WorkOptions
+from plumtree_quic.concurrency.yielding import YIELD_INTERVAL_S
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.pubsub.absence import ABSENCE_THRESHOLD_S
 from plumtree_quic.node.pubsub.subscriber import NodeSubscriber
-from plumtree_quic.node.pubsub.subscribers import YIELD_INTERVAL_S, Subscribers
+from plumtree_quic.node.pubsub.subscribers import Subscribers
 from plumtree_quic.node.pubsub.subscription import Subscription
 from plumtree_quic.observe.losses import Loss
 from plumtree_quic.proto.effects import (
