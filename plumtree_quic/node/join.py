@@ -1,7 +1,7 @@
 """Joins a cluster through seeds, for `Node.join` or in the background for `Node(seeds=...)`.
 
 No seed can be heard while the application blocks the event loop, so the timeouts of this module
-leave that time out.
+leave that time out. The `timeout` of `Node.join` is the caller's deadline, and includes it.
 """
 
 import asyncio

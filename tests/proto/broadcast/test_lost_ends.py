@@ -119,6 +119,7 @@ def test_flood_of_false_announcements_is_bounded_and_displaces_no_report(monkeyp
     assert len(ends._counted) == 3
 
 
+@pytest.mark.threat("member")
 @pytest.mark.parametrize(
     "claim",
     [
@@ -129,6 +130,7 @@ def test_flood_of_false_announcements_is_bounded_and_displaces_no_report(monkeyp
     ids=["ihave", "digest", "query"],
 )
 def test_evicted_ends_are_reported_at_once_instead_of_piling_up(monkeypatch, claim):
+    """A member announces messages of made-up publishers. The node keeps only a fixed number."""
     monkeypatch.setattr(lost_ends, "MAX_ENDS", 3)
     tree = core()
     tree.baseline.mark_rejoined()
