@@ -278,7 +278,10 @@ async def start_from_nothing(seed):
         allowed = {payload for payload, by in ledger if by is not reader}
         assert owed <= set(reader.received) <= allowed, reader.node.id
         assert len(reader.received) == len(set(reader.received)), reader.node.id
-        assert not reader.counts, reader.node.id
+        # Skipped history can cause a gap: see "FIFO order" in docs/failure-modes.md.
+        has_skipped = not allowed.issubset(reader.received)
+        excused = {"order_gaps", "order_late"} if has_skipped else set()
+        assert set(reader.counts) <= excused, reader.node.id
 
 
 @pytest.mark.parametrize("seed", sweep(range(300), ci=range(12)))
