@@ -11,7 +11,6 @@ import attrs
 from plumtree_quic import wire
 from plumtree_quic.api.delegate import ClusterEvent
 from plumtree_quic.concurrency.waiters import Waiters
-from plumtree_quic.concurrency.yielding import Yielder
 from plumtree_quic.errors import ConfigError, PlumtreeError
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.signed import Record
@@ -180,11 +179,9 @@ class Events:
         """Yield the events that occur from now on. See `Node.events`."""
         queue: deque[ClusterEvent] = deque(maxlen=MAX_BUFFERED_EVENTS)
         self._queues.append(queue)
-        yielder = Yielder()
         try:
             while queue or not self._is_closed:
                 while queue:
-                    await yielder.yield_if_due()
                     yield queue.popleft()
                 if not self._is_closed:
                     await self._waiters.wait()

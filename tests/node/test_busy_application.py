@@ -149,26 +149,6 @@ async def put(node, _):
         yield await shared.put(payload.decode(), payload)
 
 
-async def watch(node, _):
-    shared = node.shared_map("flags")
-    await shared.put_many({payload.decode(): payload for payload in PAYLOADS})
-    updates = shared.watch()
-    for _ in PAYLOADS:
-        yield await anext(updates)
-
-
-async def events(node, _):
-    reader = node.events()
-    first = asyncio.ensure_future(anext(reader))
-    await asyncio.sleep(0)
-    for queue in node._lifecycle.events._queues:
-        queue.extend([None, *PAYLOADS])
-    node._lifecycle.events._waiters.wake()
-    await first
-    for _ in PAYLOADS:
-        yield await anext(reader)
-
-
 async def backlog(node, other, **options):
     subscription = node.subscribe(**options)
     await other.broadcast_many(PAYLOADS)
@@ -196,8 +176,6 @@ def reading(*, is_closed=False, batch_size=0, **options):
         broadcast_with_headers,
         broadcast_many,
         put,
-        watch,
-        events,
         pytest.param(reading(), id="read"),
         pytest.param(reading(order="fifo"), id="read fifo"),
         pytest.param(reading(batch_size=1), id="read batches"),

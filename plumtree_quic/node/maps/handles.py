@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from plumtree_quic.api.maps import SharedMapEntry, Values, Watch, check_key
 from plumtree_quic.concurrency.fork import NotPicklable
-from plumtree_quic.concurrency.yielding import Yielder
 from plumtree_quic.config.arguments import check_timeout
 from plumtree_quic.errors import NodeClosed
 
@@ -138,7 +137,6 @@ async def _watch(copy: "MapCopy", watch: Watch) -> AsyncIterator[tuple[str, Any]
     def is_open() -> bool:
         return copy.node.phase != "closed"
 
-    yielder = Yielder()
     while is_open():
         try:
             changes = await copy.changes(watch.cursor, None)
@@ -147,7 +145,6 @@ async def _watch(copy: "MapCopy", watch: Watch) -> AsyncIterator[tuple[str, Any]
                 raise
         else:
             for update in watch.updates(changes):
-                await yielder.yield_if_due()
                 yield update
 
 

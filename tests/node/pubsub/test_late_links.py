@@ -14,6 +14,7 @@ from plumtree_quic import MemoryStore, PlumtreeConfig, SyncConfig
 from plumtree_quic.testing import cluster, run_in_virtual_time
 from tests.rigs import workers
 from tests.rigs.clock_skew import skew_clocks
+from tests.rigs.instances import Disk
 from tests.rigs.marks import matrix, sweep
 from tests.rigs.private import policy_text, virtual
 from tests.rigs.virtual_time import START_TIME
@@ -237,6 +238,32 @@ async def test_jobs_from_before_a_replicas_first_link_run_once(has_other_replica
                 await Worker(net.node("worker#2"), handled=handled).node.start()
             await asyncio.sleep(1)
             _, sent = await running_publisher(net, 10)
+        await asyncio.sleep(60)
+        assert sorted(handled) == sent
+
+
+@pytest.mark.parametrize("publisher_leaves", [False, True])
+@virtual
+async def test_late_replica_repeats_no_declared_job_of_one_that_has_left(publisher_leaves):
+    async with cluster(1, config=CONFIG) as net:
+        handled = []
+        first = Worker(net.node("worker#1"), handled=handled, durable=True)
+        await first.node.start()
+        await first.node.ready()
+        late = Worker(net.node("worker#2"), handled=handled, durable=True)
+        with net.partition("worker#2"):
+            await late.node.start()
+            await asyncio.sleep(1)
+            publisher = net.node("publisher", store=Disk())
+            publisher.keep_for("g", topics="orders", replicas="/node/worker")
+            await publisher.start()
+            await publisher.ready()
+            sent = await publish(publisher, 10)
+            await asyncio.sleep(5)
+            await first.stop()
+            if publisher_leaves:
+                await publisher.leave()
+                await publisher.shutdown()
         await asyncio.sleep(60)
         assert sorted(handled) == sent
 

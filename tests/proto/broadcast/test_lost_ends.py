@@ -130,7 +130,7 @@ def test_flood_of_false_announcements_is_bounded_and_displaces_no_report(monkeyp
     ids=["ihave", "digest", "query"],
 )
 def test_evicted_ends_are_reported_at_once_instead_of_piling_up(monkeypatch, claim):
-    """A member announces messages of made-up publishers. The node keeps only a fixed number."""
+    """A member announces messages of made-up publishers. The node's memory stays bounded."""
     monkeypatch.setattr(lost_ends, "MAX_ENDS", 3)
     tree = core()
     tree.baseline.mark_rejoined()
