@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from plumtree_quic.concurrency.yielding import YIELD_INTERVAL_S, Yielder
+from plumtree_quic.concurrency.yielding import MAX_SKIPS, MIN_QUICK_STEPS, YIELD_INTERVAL_S, Yielder
 from tests.rigs.private import virtual
 
 
@@ -36,17 +36,29 @@ async def test_caller_that_awaits_by_itself_never_yields():
         await asyncio.sleep(10 * YIELD_INTERVAL_S)
 
 
+@pytest.mark.parametrize(("burst", "expected"), [(MIN_QUICK_STEPS, 0), (1_000, MAX_SKIPS)])
+@virtual
+async def test_checks_are_skipped_only_during_a_long_run_of_quick_steps(burst, expected):
+    yielder = Yielder()
+    for _ in range(burst):
+        await yielder.yield_if_due()
+    assert yielder.skips == expected
+    time.sleep(4 * YIELD_INTERVAL_S)
+    assert await yields(yielder)
+    assert yielder.skips == 0
+
+
 def test_works_without_a_loop_and_on_a_later_one():
     yielder = Yielder()
     with pytest.raises(StopIteration):
-        yielder.yield_if_due().send(None)
+        Yielder().yield_if_due().send(None)
 
     @virtual
-    async def stall():
-        yielder.due_at = 0.0
+    async def stall(start_s):
+        time.sleep(start_s)
         assert not await yields(yielder)
         time.sleep(2 * YIELD_INTERVAL_S)
         assert await yields(yielder)
 
-    stall()
-    stall()
+    stall(0)
+    stall(1)

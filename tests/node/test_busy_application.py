@@ -2,12 +2,14 @@
 
 import asyncio
 import contextlib
+import itertools
+import math
 import time
 
 import pytest
 
 from plumtree_quic import AsyncClient, Node, PlumtreeConfig, QuicConfig
-from plumtree_quic.concurrency.yielding import YIELD_INTERVAL_S
+from plumtree_quic.concurrency.yielding import MAX_SKIPS, YIELD_INTERVAL_S
 from plumtree_quic.node.join import SEED_TIMEOUT_S, UNRESPONSIVE_SEEDS_WARNING_S
 from plumtree_quic.testing import cluster
 from tests.rigs.clients import serving
@@ -196,6 +198,73 @@ async def test_loop_of_calls_lets_the_node_run_after_every_step(steps):
 
 
 @virtual
+async def test_loops_that_turn_slow_after_many_quick_steps_soon_yield():
+    async def blocked_steps(call):
+        for _ in range(100):
+            await call()
+        with loop_iterations() as times:
+            for count in range(20):
+                if times:
+                    return count
+                time.sleep(STEP_S)
+                await call()
+        return math.inf
+
+    async with cluster(1) as (a,):
+        subscription = a.subscribe(own=True)
+        assert await blocked_steps(lambda: a.broadcast(b"x")) <= MAX_SKIPS + 1
+        await a.broadcast_many(PAYLOADS)
+        await asyncio.sleep(1)
+        assert await blocked_steps(lambda: anext(subscription)) <= MAX_SKIPS + 1
+
+
+async def read_flood(node, buffer, per_iteration, count):
+    """Read at 1 ms per message, while more arrive whenever the loop runs. Return those times."""
+    subscription = node.subscribe(buffer=buffer, own=True)
+    await node.broadcast(b"x")
+    message = await anext(subscription)
+    times = []
+
+    async def flood():
+        for _ in range(count // per_iteration):
+            subscription.put_all([message] * per_iteration)
+            times.append(time.monotonic())
+            await asyncio.sleep(0)
+
+    task = asyncio.create_task(flood())
+    for _ in range(count):
+        await anext(subscription)
+        time.sleep(0.001)
+    await task
+    return [later - earlier for earlier, later in itertools.pairwise(times)]
+
+
+@virtual
+async def test_yielding_does_not_let_a_faster_publisher_overflow_the_buffer():
+    async with cluster(1) as (a,):
+        pauses_s = await read_flood(a, buffer=2_000, per_iteration=300, count=6_000)
+        assert max(pauses_s) == pytest.approx(0.3, abs=0.02)
+
+
+@virtual
+async def test_growing_backlog_delays_a_yield_only_briefly_while_the_buffer_has_room():
+    async with cluster(1) as (a,):
+        pauses_s = await read_flood(a, buffer=100_000, per_iteration=300, count=3_000)
+        assert max(pauses_s) == pytest.approx(0.1, abs=0.01)
+
+
+@virtual
+async def test_full_buffer_that_does_not_grow_delays_no_yield():
+    async with cluster(2) as (a, b):
+        subscription = await backlog(a, b, buffer=len(PAYLOADS))
+        with loop_iterations() as times:
+            for _ in range(5):
+                await anext(subscription)
+                time.sleep(STEP_S)
+        assert len(times) == 4
+
+
+@virtual
 async def test_concurrent_broadcasts_keep_their_order():
     async def work_and_broadcast(payload):
         time.sleep(STEP_S)
@@ -219,15 +288,19 @@ async def test_broadcast_that_is_canceled_while_it_yields_is_sent():
         assert payloads(await take_all(subscription))[1:] == [b"first", b"second"]
 
 
+@pytest.mark.parametrize(
+    ("step_s", "count", "bundles"), [(0, 20, 1), (1e-4, 500, 2), (1e-4, 700, 3), (0.04, 5, 4)]
+)
 @virtual
-async def test_burst_after_an_idle_period_stays_one_bundle():
+async def test_yields_split_a_burst_into_bundles_only_if_it_is_slow_or_long(step_s, count, bundles):
     async with cluster(2) as (a, _):
         await a.broadcast(b"forms the tree")
         await asyncio.sleep(1)
-        for payload in PAYLOADS:
-            await a.broadcast(payload)
-        await asyncio.sleep(1)
-        assert a.stats()["bundles_built"] == 2
+        for _ in range(count):
+            time.sleep(step_s)
+            await a.broadcast(b"x")
+        await asyncio.sleep(0.001)
+        assert a.stats()["bundles_built"] == 1 + bundles
 
 
 @virtual

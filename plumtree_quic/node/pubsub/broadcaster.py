@@ -49,6 +49,10 @@ OnSequenced = Callable[[int, int], None]
 """Called with the first and last sequence numbers assigned to a batch of messages."""
 
 TOPIC_CACHE_SIZE = 1_024
+# A loop whose batches have this many messages soon fills a bundle, and yields then. Yielding sooner
+# sends the batch, which at full speed adds a third to the bundles that are signed and verified.
+BULK_MESSAGES = 64
+BULK_YIELD_DELAY_S = 0.04
 
 
 @attrs.define(eq=False, repr=False)
@@ -113,6 +117,11 @@ class Broadcaster:
         if driver.policy is self._policy and (seq := self.publisher.append(topic, payload)):
             return make_receipt(state, topic, self.publisher.epoch, seq, seq)
         return None
+
+    def let_node_run(self) -> Awaitable[bool]:
+        """Yield to the event loop. Call this once `yielder` is due."""
+        is_bulk = self.publisher.last_batch_count >= BULK_MESSAGES
+        return self.yielder.let_loop_run(BULK_YIELD_DELAY_S if is_bulk else 0.0)
 
     def broadcast(
         self,
