@@ -32,6 +32,7 @@ class Yielder:
     _quick_steps: int = 0
     _checked_at: float = 0.0
     _due_at: float = 0.0
+    _interval_ends_at: float = 0.0
     # The loop that has yet to run the callback.
     _pending_on: asyncio.AbstractEventLoop | None = None
 
@@ -51,11 +52,12 @@ class Yielder:
         if (loop := running_loop()) is None:
             return False
         if self._pending_on is loop:
-            if self._checked_at < self._due_at + delay_s:
+            if self._checked_at < self._interval_ends_at + delay_s:
+                self._due_at = self._checked_at + QUICK_STEP_S
                 return False
             # The callback runs even if this is canceled, so a retry does not yield again.
             await asyncio.sleep(0)
-        self._due_at = time.monotonic() + YIELD_INTERVAL_S
+        self._due_at = self._interval_ends_at = time.monotonic() + YIELD_INTERVAL_S
         if self._pending_on is not loop:
             self._pending_on = loop
             loop.call_soon(self._on_loop_ran)
