@@ -6,6 +6,7 @@ from math import inf
 
 import attrs
 import pytest
+from aioquic import tls
 
 from plumtree_quic.errors import IdentityError, LinkError
 from plumtree_quic.ids import NodeId
@@ -155,6 +156,24 @@ def test_rejected_dialer_gets_the_alert_and_the_acceptor_logs_it():
     assert a.failures[0].incompatible
     (event,) = b.security("handshake.rejected")
     assert event.fields["alert"] == 48
+    assert a.ups == b.ups == []
+
+
+@pytest.mark.parametrize("message", ["push_server_hello", "push_finished"])
+def test_tls_data_at_the_wrong_encryption_level_is_logged(message, monkeypatch):
+    original = getattr(tls, message)
+
+    def push_with_trailing_data(buf, value):
+        original(buf, value)
+        buf.push_bytes(b"\x08\x00")
+
+    net = Net()
+    a, b = net.pair()
+    monkeypatch.setattr(tls, message, push_with_trailing_data)
+    a.dial(b)
+    net.run(0.5)
+    (event,) = a.security("handshake.rejected")
+    assert (event.fields["step"], event.fields["alert"]) == (1, 10)
     assert a.ups == b.ups == []
 
 

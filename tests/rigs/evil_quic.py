@@ -115,8 +115,6 @@ class Evil(QuicConnection):
 
     def _initialize(self, peer_cid):
         super()._initialize(peer_cid)
-        for epoch in self._crypto_buffers:
-            self._crypto_buffers[epoch] = output_buffer()
         self.tls.__class__ = EvilContext
         self.tls.patches = self._patches
         self.tls._request_client_certificate = self._asks and not self._is_client
@@ -318,15 +316,6 @@ def datagram_frame(data):
     return b"\x31" + encode_uint_var(len(data)) + data
 
 
-def output_buffer():
-    """Return a buffer for aioquic's `push_` functions. In 1.9, buffers do not grow."""
-    return tls.BufferWriter() if hasattr(tls, "BufferWriter") else Buffer(capacity=1 << 17)
-
-
-def written_to(buf):
-    return buf.data if isinstance(buf, Buffer) else bytes(buf)
-
-
 def header_of(datagram):
     """Parse the header of the first packet in `datagram`."""
     return pull_quic_header(Buffer(data=datagram), host_cid_length=CID_BYTES)
@@ -425,8 +414,8 @@ def parameters(**changes):
         for name, value in changes.items():
             assert hasattr(announced, name)
             setattr(announced, name, value)
-        buf = output_buffer()
+        buf = tls.BufferWriter()
         push_quic_transport_parameters(buf, announced)
-        context.handshake_extensions[0] = (kind, written_to(buf))
+        context.handshake_extensions[0] = (kind, bytes(buf))
 
     return arm

@@ -10,6 +10,7 @@ import contextlib
 import re
 import warnings
 from collections.abc import Callable, Sequence
+from typing import cast
 
 import attrs
 from cryptography import x509
@@ -175,7 +176,9 @@ def read_private_key(
         password_bytes = None
     try:
         if is_ssh:
-            return serialization.load_ssh_private_key(block.pem, password_bytes)
+            # cryptography 51 adds a type that only SSH has. The callers check the type.
+            ssh_key = serialization.load_ssh_private_key(block.pem, password_bytes)
+            return cast(PrivateKeyTypes, ssh_key)
         if is_legacy_encrypted:
             return serialization.load_pem_private_key(block.pem, password_bytes)
         return serialization.load_der_private_key(block.content, password_bytes)

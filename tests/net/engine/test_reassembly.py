@@ -5,9 +5,10 @@ import random
 
 import pytest
 from aioquic.quic.packet import QuicStreamFrame
-from aioquic.quic.stream import FinalSizeError, QuicStreamReceiver
+from aioquic.quic.stream import FinalSizeError, QuicStreamReceiver, TooManyRangesError
 
 from plumtree_quic.net.engine.aioquic.reassembly import BLOCK_BYTES, Reassembly
+from tests.rigs.handshakes import buffered_bytes
 
 pytestmark = pytest.mark.aioquic
 
@@ -26,8 +27,18 @@ def test_memory_does_not_depend_on_the_size_of_a_gap():
     near, far = new_receiver(), new_receiver()
     near.handle_frame(frame(1, b"x"))
     far.handle_frame(frame(10_000_000, b"x"))
-    assert len(near._blocks) == len(far._blocks) == 1
-    assert len(far._buffer) == 0
+    assert buffered_bytes(near) == buffered_bytes(far) == BLOCK_BYTES
+
+
+def test_small_frames_on_a_lossy_path_exceed_only_the_gap_limit_of_aioquic():
+    def lose_every_fifth(receiver):
+        for number in range(2_000):
+            if number % 5:
+                receiver.handle_frame(frame(30 * number, bytes(30)))
+
+    lose_every_fifth(new_receiver())
+    with pytest.raises(TooManyRangesError):
+        lose_every_fifth(QuicStreamReceiver(stream_id=3, readable=True))
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -121,6 +121,7 @@ class Handshake(AioquicEngine):
         self, direction: Any, epoch: Any, cipher_suite: Any, secret: bytes
     ) -> None:
         if epoch is tls.Epoch.ONE_RTT:
+            self._check_key_change(direction)
             self._cipher_suite = cipher_suite
             self._secrets[direction] = secret
         else:

@@ -1,11 +1,13 @@
 """Stream reassembly that stores out-of-order data in small blocks.
 
-aioquic uses a single buffer from the first missing byte to the highest offset received, so one byte
-at the end of the flow control window allocates memory for the whole window.
+aioquic 1.10 uses a single buffer from the first missing byte to the highest offset received, so one
+byte at the end of the flow control window allocates memory for the whole window. 1.11 does not, but
+it allows only 64 gaps plus one per KiB, which small frames on a lossy path can exceed.
 """
 
 from aioquic.quic import events
 from aioquic.quic.packet import QuicStreamFrame
+from aioquic.quic.rangeset import RangeSet
 from aioquic.quic.stream import QuicStreamReceiver, TooManyRangesError
 
 # The unit of allocation. Even a single out-of-order byte takes up a whole block; a typical packet
@@ -21,6 +23,7 @@ class Reassembly(QuicStreamReceiver):
 
     # Keyed by stream offset // BLOCK_BYTES.
     _blocks: dict[int, bytearray]
+    _buffered: RangeSet
 
     @classmethod
     def install(cls, receiver: QuicStreamReceiver) -> None:
@@ -29,10 +32,11 @@ class Reassembly(QuicStreamReceiver):
             receiver.__class__ = cls
             assert isinstance(receiver, cls)
             receiver._blocks = {}
+            receiver._buffered = RangeSet()
 
     def handle_frame(self, frame: QuicStreamFrame) -> events.StreamDataReceived | None:
         """Handle a STREAM frame and return any data that is now in order."""
-        if not len(self._ranges) and frame.offset <= self._buffer_start:
+        if not len(self._buffered) and frame.offset <= self._buffer_start:
             # Fast path: the data is in order and nothing is buffered.
             return super().handle_frame(frame)
         # Pretend that the stream is finished, so that the base class only validates the final size.
@@ -49,7 +53,7 @@ class Reassembly(QuicStreamReceiver):
         if data:
             self._store(frame.offset + duplicate_bytes, data)
         data = self._pop_contiguous()
-        if len(self._ranges) > MAX_RANGES:
+        if len(self._buffered) > MAX_RANGES:
             raise TooManyRangesError("too many gaps in stream")
         self.is_finished = self._buffer_start == self._final_size
         if not data and not self.is_finished:
@@ -59,7 +63,7 @@ class Reassembly(QuicStreamReceiver):
         )
 
     def _store(self, offset: int, data: bytes) -> None:
-        self._ranges.add(offset, offset + len(data))
+        self._buffered.add(offset, offset + len(data))
         position = 0
         while position < len(data):
             index, start = divmod(offset + position, BLOCK_BYTES)
@@ -72,14 +76,15 @@ class Reassembly(QuicStreamReceiver):
 
     def _pop_contiguous(self) -> bytes:
         start_offset = self._buffer_start
-        if not len(self._ranges) or self._ranges[0].start != start_offset:
+        if not len(self._buffered) or self._buffered[0].start != start_offset:
             return b""
-        end_offset = self._ranges.shift().stop
+        end_offset = self._buffered.shift().stop
         indexes = range(start_offset // BLOCK_BYTES, -(-end_offset // BLOCK_BYTES))
         data = b"".join([self._blocks[index] for index in indexes])
         skip_bytes = start_offset - indexes.start * BLOCK_BYTES
         # Keep the last block if it also holds data from beyond the next gap.
-        first_to_keep = self._ranges[0].start // BLOCK_BYTES if len(self._ranges) else indexes.stop
+        remaining = self._buffered
+        first_to_keep = remaining[0].start // BLOCK_BYTES if len(remaining) else indexes.stop
         for index in indexes:
             if index < first_to_keep:
                 del self._blocks[index]
