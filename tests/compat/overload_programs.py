@@ -55,6 +55,18 @@ async def retry_when_busy(caller, server):
     assert len(started) == 15
 
 
+async def cold_start(caller, server):
+    loop = asyncio.get_running_loop()
+    warm_at = loop.time() + 6
+
+    @server.handler("classify")
+    async def classify(request):
+        return await asyncio.sleep(max(0.01, warm_at - loop.time()), b"done")
+
+    calls = [caller.request_any(b"", handler="classify") for _ in range(300)]
+    assert await asyncio.gather(*calls) == [b"done"] * 300
+
+
 async def main(program):
     async with cluster(2) as net:
         await program(*net)

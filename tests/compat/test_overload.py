@@ -53,6 +53,7 @@ with Client(".") as client:
         ("0.4.0", "stalled_database"),
         ("0.4.0", "timeout_in_a_queue"),
         ("0.5.0", "retry_when_busy"),
+        ("0.6.0", "cold_start"),
     ],
     indirect=["release"],
 )

@@ -45,7 +45,8 @@ class Handler:
         overdue: requests that are still running long after their caller stopped waiting.
         watchers: the callers that want to know of a free slot, and the `seq` of their WATCH.
         health: recent successes, errors and stalls.
-        queued_since: the monotonic time at which `waiting` became non-empty.
+        queued_since: the monotonic time since which `waiting` has lacked a slot; inf while its
+            requests cannot use a free one.
     """
 
     label: str
@@ -69,6 +70,11 @@ class Handler:
     def is_full(self) -> bool:
         """Whether every slot is taken."""
         return len(self.running) >= self.concurrency
+
+    @property
+    def is_warming_up(self) -> bool:
+        """Whether calls are running, and those that have succeeded may all be a slot's first."""
+        return bool(self.running) and len(self.history.successful) <= self.concurrency
 
     def has_slot_for(self, caller: NodeId) -> bool:
         """Return whether a request can start. Unsent responses count against their caller only."""

@@ -6,7 +6,7 @@ A caller cannot see the load of other callers, so members tell it::
     A -> caller   QUEUED     the call is waiting for a slot
     caller -> B   WATCH      sent to each member that could serve it
     B -> caller   REPLY      as soon as B has free slots, with their number
-    caller -> A   RECALL     ignored if the call has started meanwhile
+    caller -> A   RECALL     ignored if the call has started meanwhile; see `Scheduler.on_recall`
     A -> caller   REFUSAL    the handler never ran, so `Router` may send the call again
     caller -> B   CALL
 

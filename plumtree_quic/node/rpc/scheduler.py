@@ -6,6 +6,8 @@
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping
+from itertools import filterfalse
+from math import inf
 from typing import TYPE_CHECKING
 
 import attrs
@@ -55,7 +57,7 @@ class Scheduler:
             self._start_delayed(incoming)
             return
         now = time.monotonic()
-        if not handler.waiting.size:
+        if not handler.waiting.size or handler.queued_since == inf:
             handler.queued_since = now
         incoming.move_to(handler.waiting)
         # A move repeats the upload of a large request, so it must first have waited for as long.
@@ -114,27 +116,26 @@ class Scheduler:
 
     def start_waiting(self, handler: Handler) -> None:
         """Fill the free slots from the queue, and offer the rest to the callers that watch."""
-        while handler.waiting.size and not handler.is_full and self._start_next(handler):
-            pass
+        while handler.waiting.size and not handler.is_full:
+            incoming = next(filterfalse(self._is_too_late, self._by_priority(handler)), None)
+            if incoming is None:
+                self._pass_over_queue(handler)
+                break
+            handler.queued_since = min(handler.queued_since, time.monotonic())
+            handler.waiting.end_turn(incoming.request.origin)
+            self._start_delayed(incoming)
         if handler.watchers and not handler.is_full:
             self._report_free_slots(handler)
 
-    def _start_next(self, handler: Handler) -> bool:
-        """Start the first request that can finish, if any, and shed those ahead of it."""
-        chosen = None
-        too_late = []
-        for incoming in self._by_priority(handler):
-            if not self._is_too_late(incoming):
-                chosen = incoming
-                break
-            too_late.append(incoming)
-        for incoming in too_late:
-            self._shed(incoming)
-        if chosen is None:
-            return False
-        handler.waiting.end_turn(chosen.request.origin)
-        self._start_delayed(chosen)
-        return True
+    def _pass_over_queue(self, handler: Handler) -> None:
+        """Leave a slot free. Late requests stay queued as long as a quicker call may yet end."""
+        handler.queued_since = inf
+        has_drained = self.is_leaving and not handler.running
+        for incoming in list(handler.waiting):
+            # A large request holds memory that the uploads of newer ones need.
+            blocks_uploads = incoming.transfer is not None and not handler.is_warming_up
+            if (has_drained or blocks_uploads) and self._is_too_late(incoming):
+                self._shed(incoming)
 
     def _by_priority(self, handler: Handler) -> Iterator[IncomingRequest]:
         """Yield the queued requests that may start, in the order in which they get a slot."""
@@ -161,14 +162,17 @@ class Scheduler:
         self._start(incoming)
 
     def on_recall(self, peer: NodeId, message: Direct) -> None:
-        """Reject a request that its caller wants to move, unless it has started."""
+        """Reject a request that its caller wants to move, unless it has started.
+
+        A late request stays with a handler that is warming up, whose next call may be quick.
+        """
         incoming = self._requests.get((peer, message.seq))
         if incoming is None or incoming.queue is None:
             return
-        if self._is_too_late(incoming):
-            self._shed(incoming)  # the other member would start it, because it has a free slot
-        else:
+        if not self._is_too_late(incoming):
             self._reject(incoming, RejectReason.RECALLED)
+        elif not incoming.handler.is_warming_up:
+            self._shed(incoming)  # the other member would start it, because it has a free slot
 
     def on_watch(self, peer: NodeId, message: Direct) -> None:
         """Handle a WATCH. It is never rejected: to its sender, silence means no free slot."""

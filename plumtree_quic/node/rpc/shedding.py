@@ -7,9 +7,10 @@ the most time left. While callers cancel requests, the age at which they do so a
 deadline.
 
 The estimate only orders the queue, because it cannot tell a slow handler from one that has just
-recovered from a stall. Shedding needs stronger evidence. A request is shed instead of being started
-or moved if even the quickest recent call took longer than it has left. Otherwise, it is shed just
-before its deadline. Either way, the caller learns that it never ran.
+recovered from a stall. Passing a request over needs stronger evidence: even the quickest recent
+call took longer than it has left. It stays queued, and starts if a quicker call ends, as after a
+cold start. Otherwise, it is shed just before its deadline, or sooner if it would be moved, or if
+it holds up an upload or a shutdown. Either way, the caller learns that it never ran.
 """
 
 from array import array
@@ -61,23 +62,23 @@ class CallHistory:
     """A handler's recent calls. `durations` are the seconds for which they held their slots."""
 
     durations: deque[float] = attrs.field(factory=lambda: deque(maxlen=SAMPLES))
-    _successful: "array[float]" = attrs.field(factory=lambda: array("d"))
+    successful: "array[float]" = attrs.field(factory=lambda: array("d"))
     _canceled_after_s: float = inf
     _canceled_at: float = 0.0
 
     def record_success(self, duration_s: float, concurrency: int) -> None:
         """Note a call that returned in time. Others do not show how long the whole work takes."""
-        self._successful.append(duration_s)
+        self.successful.append(duration_s)
         # A stall delays the calls in all slots at once. They must not displace the quick ones.
-        if len(self._successful) > SAMPLES + concurrency:
-            del self._successful[0]
+        if len(self.successful) > SAMPLES + concurrency:
+            del self.successful[0]
 
     def is_too_late(self, left_s: float, timeout_s: float) -> bool:
         """Return whether a request has waited so long that the quickest call no longer fits."""
-        if len(self._successful) < MIN_SAMPLES or any(each <= left_s for each in self._successful):
+        if len(self.successful) < MIN_SAMPLES or any(each <= left_s for each in self.successful):
             return False
         # A caller whose whole timeout is shorter expects a quicker kind of call.
-        return any(each < timeout_s for each in self._successful)
+        return any(each < timeout_s for each in self.successful)
 
     def record_cancel(self, after_s: float, now: float) -> None:
         """Note that a caller gave up before its deadline, as it does under `asyncio.timeout`."""

@@ -1,4 +1,4 @@
-"""A queued request that cannot finish is shed instead of started. Real nodes, in virtual time."""
+"""A queued request that cannot finish is passed over, then shed. Real nodes, in virtual time."""
 
 import asyncio
 import contextlib
@@ -147,6 +147,43 @@ def test_stall_of_every_slot_does_not_shed_the_queue_of_a_quick_handler():
     run(test, concurrency=50)
 
 
+@pytest.mark.parametrize("cold_s", [(6,), (6, 6), (5.8, 6, 6.2)], ids=str)
+@pytest.mark.parametrize("warm_s", [0.01, 0.5])
+def test_handlers_that_start_cold_answer_their_queues(cold_s, warm_s):
+    async def test(service):
+        members = zip(service.servers, cold_s, strict=True)
+        first = [service.ask(seconds, server=each) for each, seconds in members for _ in range(8)]
+        queued = [service.ask(warm_s, after_s=0.1) for _ in range(30)]
+        assert set(await asyncio.gather(*first, *queued)) == {"answered"}
+
+    run(test, servers=len(cold_s), concurrency=8)
+
+
+def test_request_that_was_passed_over_starts_after_a_later_quick_call():
+    async def test(service):
+        await service.warm_up(6, 6, 6)
+        outcomes = await asyncio.gather(service.ask_behind(6, 0.1), service.ask(0.1, after_s=8))
+        assert outcomes == ["answered", "answered"]
+
+    run(test)
+
+
+@pytest.mark.slow
+def test_request_that_was_passed_over_does_not_make_an_idle_handler_saturated():
+    async def test(service):
+        for _ in range(2):
+            await service.ask(100, timeout=180)
+        outcomes = asyncio.gather(*(service.ask(100, timeout=180) for _ in range(2)))
+        (server,) = service.servers
+        await asyncio.sleep(99)
+        assert "concurrency" in server.health().reasons[0]
+        await asyncio.sleep(70)
+        assert (server.stats()["handlers_waiting"], server.health().reasons) == (1, ())
+        assert await outcomes == ["answered", "QueueTimeout"]
+
+    run(test)
+
+
 def test_slot_goes_to_a_request_that_can_finish():
     async def test(service):
         await service.warm_up(6, 6, 6)
@@ -192,11 +229,12 @@ def test_request_of_an_older_caller_starts_as_before(monkeypatch):
     run(test)
 
 
-def test_draining_member_sheds_a_late_request_and_stops():
+@pytest.mark.parametrize("after_s", [5, 7], ids=["busy", "idle"])
+def test_draining_member_sheds_a_late_request_and_stops(after_s):
     async def test(service):
         await service.warm_up(6, 6, 6)
         queued = asyncio.create_task(service.ask_behind(6, 6))
-        await asyncio.sleep(5)
+        await asyncio.sleep(after_s)
         await service.servers[0].leave()
         assert await queued == "QueueTimeout"
         assert service.started == 4

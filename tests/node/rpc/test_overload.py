@@ -38,7 +38,7 @@ def test_handler_keeps_answering_calls_that_take_nearly_all_of_the_timeout():
     assert run_in_virtual_time(measure(Workload(9.0), 2.0, calls=200), seed=1) >= 0.35
 
 
-async def ask_during_a_stall(stall_s, servers, size):
+async def ask_during_a_stall(stall_s, servers, size, concurrency=2):
     """Send 40 requests in 8 s to handlers that take 10 ms after a stall. Return the outcomes."""
     loop = asyncio.get_running_loop()
 
@@ -47,7 +47,7 @@ async def ask_during_a_stall(stall_s, servers, size):
 
     async with cluster(1 + servers, config=PlumtreeConfig.lan(max_message_size=100_000)) as net:
         for server in net[1:]:
-            server.handler("work", work, concurrency=2)
+            server.handler("work", work, concurrency=concurrency)
         await net.converged()
         recovers_at = loop.time() + stall_s
         calls = []
@@ -59,8 +59,10 @@ async def ask_during_a_stall(stall_s, servers, size):
 
 @pytest.mark.parametrize("size", [0, 100_000])
 @pytest.mark.parametrize("servers", [1, 2])
-def test_stall_within_the_timeout_fails_no_request(servers, size):
-    assert set(run_in_virtual_time(ask_during_a_stall(7, servers, size), seed=1)) == {b""}
+@pytest.mark.parametrize("concurrency", [2, 4])
+def test_stall_within_the_timeout_fails_no_request(servers, size, concurrency):
+    outcomes = run_in_virtual_time(ask_during_a_stall(7, servers, size, concurrency), seed=1)
+    assert set(outcomes) == {b""}
 
 
 @pytest.mark.parametrize("size", [0, 100_000])
