@@ -12,7 +12,7 @@ from typing import Any, cast
 
 import attrs
 
-from plumtree_quic.concurrency.user_code import CallOutcome, call, current_call
+from plumtree_quic.concurrency.user_code import CallOutcome, call, check_signal, current_call
 
 BLOCKING_THRESHOLD_S = 0.5
 """A step that takes longer counts as blocking the loop. A shorter one may be CPU contention."""
@@ -24,12 +24,14 @@ class Stepper:
 
     `on_blocked` is called with the duration of each step (from one `await` to the next) that
     exceeds BLOCKING_THRESHOLD_S. `task` is the awaiting task, if the caller has it at hand.
+    With `returns_signals`, the caller gets a signal's own exception, and must stop the program.
     """
 
     _awaitable: Awaitable[object]
     _context: Context
     _on_blocked: Callable[[float], None]
     _task: asyncio.Future[Any] | None = None
+    _returns_signals: bool = False
 
     def __await__(self) -> Generator[Any, Any, CallOutcome]:
         awaitable = self._awaitable
@@ -46,7 +48,7 @@ class Stepper:
             except StopIteration as stop:
                 return stop.value, None
             except BaseException as raised:
-                return None, raised
+                return None, raised if self._returns_signals else check_signal(raised)
             finally:
                 error = None  # its traceback may now refer to this frame; see user_code.py
                 elapsed_s = time.monotonic() - started_at
@@ -67,11 +69,13 @@ async def call_async(
     function: Callable[..., Any],
     *args: object,
 ) -> CallOutcome:
-    """Call `function` on the event loop, and await its result with `Stepper`."""
+    """Call `function` on the event loop, and await its result. Signals are returned too."""
     awaitable, error = call(context, function, *args)
     if error is not None:
         return None, error
-    return await Stepper(cast("Awaitable[object]", awaitable), context, on_blocked)
+    return await Stepper(
+        cast("Awaitable[object]", awaitable), context, on_blocked, returns_signals=True
+    )
 
 
 async def _await(awaitable: Awaitable[object]) -> object:

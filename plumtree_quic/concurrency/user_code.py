@@ -31,6 +31,10 @@ registered: weakref.WeakSet[object] = weakref.WeakSet()
 """The functions that have been registered, so that `typed` can tell that it came too late."""
 
 
+class Interrupted(BaseException):
+    """The outcome of a call that a signal has cut off. It is unfinished, but has not failed."""
+
+
 class UserCall:
     """Identifies one call of a user function."""
 
@@ -58,7 +62,17 @@ def call(context: Context, function: Callable[..., object], *arguments: object) 
     try:
         return context.run(function, *arguments), None
     except BaseException as error:
-        return None, error
+        return None, check_signal(error)
+
+
+def check_signal(error: BaseException) -> BaseException:
+    """Return what a user function raised, or `Interrupted` if that is now stopping the program."""
+    if not isinstance(error, SystemExit | KeyboardInterrupt | BaseExceptionGroup):
+        return error
+    # Imported here, because a blocking client loads this module without needing asyncio.
+    from plumtree_quic.concurrency.interrupts import forward_signal
+
+    return Interrupted() if forward_signal(error) else error
 
 
 def is_awaitable(result: object) -> TypeGuard[Awaitable[Any]]:

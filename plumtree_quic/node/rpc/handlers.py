@@ -24,9 +24,11 @@ from plumtree_quic.concurrency.stepping import Stepper
 from plumtree_quic.concurrency.threads import DaemonThreadPool
 from plumtree_quic.concurrency.user_code import (
     CallOutcome,
+    Interrupted,
     UserCall,
     call,
     check_function,
+    check_signal,
     current_call,
     discard,
     is_awaitable,
@@ -445,9 +447,9 @@ class Handlers:
                 incoming.handler.health.record_success()
                 incoming.handler.history.record_success(duration_s, incoming.handler.concurrency)
         except BaseException as failure:
-            error = failure
+            error = check_signal(failure)
         if error is not None:
-            # Includes SystemExit: a remote caller must not be able to stop the node.
+            # Includes a handler's own SystemExit: a caller must not be able to stop the node.
             self._record_error(incoming, error)
             kind = DirectKind.FAILURE
             payload = encode_failure(error)
@@ -503,6 +505,11 @@ class Handlers:
             incoming.count_failure("invalid")
             label = f"handler {incoming.handler.label}"
             self._failures.on_invalid_payload(label, incoming.request.origin, error)
+            return
+        if isinstance(error, Interrupted):
+            incoming.count_failure("unanswered")
+            text = "a call to handler %s was interrupted by a signal"
+            logger.warning(text, incoming.handler.label, extra={"event": "handler.unanswered"})
             return
         self._counters.handler_errors += 1
         incoming.count_failure("error")
@@ -573,6 +580,8 @@ class Handlers:
         self.scheduler.is_leaving = True
         if self.scheduler.is_paused:
             self._reject_queued()  # they would otherwise start after the node has drained
+        for handler in self._handlers.values():
+            self.scheduler.start_waiting(handler)  # sheds the requests that were passed over
         if self._handlers:
             self._advertise(self._advertised_names())
 

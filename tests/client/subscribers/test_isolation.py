@@ -89,7 +89,9 @@ async def test_subscriber_continues_after_any_exception(node, tmp_path, kind, is
     async def cancel_itself_last():
         asyncio.current_task().cancel()
 
-    errors = (SystemExit, KeyboardInterrupt, asyncio.CancelledError, GeneratorExit)
+    errors = [SystemExit, asyncio.CancelledError, GeneratorExit]
+    if kind is Client:  # in the main thread, it stops the program
+        errors.append(KeyboardInterrupt)
     failures = [task_group, cancel_itself, cancel_itself_last]
     failures += [functools.partial(fail, each()) for each in errors]
     count = len(failures)

@@ -173,7 +173,7 @@ FAULTS = [
     fail_in_a_group,
     await_a_cancelled_task,
     cancel_itself,
-    *map(raising, (SystemExit, KeyboardInterrupt, GeneratorExit, StopAsyncIteration)),
+    *map(raising, (SystemExit, GeneratorExit, StopAsyncIteration)),
 ]
 
 

@@ -1,0 +1,76 @@
+"""Tells a signal that should stop the program from an error of the user function that it hit.
+
+Python runs a signal handler on top of whichever code the main thread is executing, so its exception
+can come out of a subscriber or handler, whose exceptions are otherwise contained.
+"""
+
+import asyncio
+import inspect
+import signal
+import sys
+import threading
+import traceback
+from functools import partial
+from types import CodeType, FrameType
+
+
+def forward_signal(error: BaseException) -> bool:
+    """If a signal caused `error`, raise it from the event loop's next iteration, and return True.
+
+    From there it stops the loop just as it would have done between two calls.
+    """
+    if isinstance(error, BaseExceptionGroup):  # anyio's task groups wrap every exception
+        return any(map(forward_signal, error.exceptions))
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    if not _is_from_signal(error, frames):
+        return False
+    # A child task has stopped the loop already. An executor's future has it from somewhere else.
+    if (future := _find_future(error, frames)) is not None:
+        return isinstance(future, asyncio.Task)
+    asyncio.get_running_loop().call_soon(_raise_once, error)
+    return True
+
+
+def _raise_once(error: BaseException) -> None:
+    # A TaskGroup repeats the exception of a child that it no longer refers to. Raising it during
+    # the cleanup of `asyncio.run` would cut the graceful shutdown short.
+    if error is not sys.exception():
+        raise error
+
+
+def _find_future(error: BaseException, frames: list[FrameType]) -> object:
+    """Return the future from which the call got `error`, or None."""
+    for value in [value for frame in frames for value in frame.f_locals.values()]:
+        # `isinstance` would evaluate lazy proxies, and `exception()` would silence other errors.
+        if issubclass(type(value), asyncio.Future) and value._exception is error:
+            return value
+    return None
+
+
+def _is_from_signal(error: BaseException, frames: list[FrameType]) -> bool:
+    if threading.current_thread() is not threading.main_thread():
+        return False
+    if isinstance(error, SystemExit):
+        return any(_is_signal_handler(frame, frames) for frame in frames[1:])
+    return isinstance(error, KeyboardInterrupt)
+
+
+def _is_signal_handler(frame: FrameType, frames: list[FrameType]) -> bool:
+    """Recognize a handler by its arguments, which are a signal number and the interrupted frame.
+
+    Whether it is installed proves nothing: it can uninstall itself, or be called as a function.
+    """
+    names, varargs, _, variables = inspect.getargvalues(frame)
+    if any(name not in variables for name in (*names, varargs) if name):  # `del signum, frame`
+        return any(frame.f_code is _code_of(signal.getsignal(each)) for each in signal.Signals)
+    arguments = [variables[name] for name in names]
+    if varargs and isinstance(variables[varargs], tuple):
+        arguments += variables[varargs]
+    has_frame = any(type(each) is FrameType and each in frames for each in arguments)
+    return has_frame and any(type(each) in (int, signal.Signals) for each in arguments)
+
+
+def _code_of(handler: object) -> CodeType | None:
+    if isinstance(handler, partial):
+        return _code_of(handler.func)
+    return getattr(handler, "__code__", None) or getattr(type(handler).__call__, "__code__", None)
