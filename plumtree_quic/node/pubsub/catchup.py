@@ -362,8 +362,8 @@ class CatchUp:
                 return
             unreadable = self._unreadable(stored, due)
         messages = self._source.decode_stored(stored)
+        shift = stored.at - stored.bundle.first
         if due is not None:
-            shift = stored.at - stored.bundle.first
             messages = [
                 each for each in messages if due.overlaps(each.seq + shift, each.seq + shift)
             ]
@@ -374,6 +374,9 @@ class CatchUp:
             messages = []
             if self._signer_validator.report_withheld(stored, withheld_count) and self.name:
                 self._store.acknowledge(self.name, stored.at, stored.next_at - 1)
+        elif self.name:
+            for message in messages:
+                self.unacked.delivered_at[message.seq + shift] = message.received_at
         self.subscription.deliver(stored, messages, self._source.now(), 0, unreadable)
         self._source.schedule_release()
 
@@ -585,7 +588,6 @@ class CatchUp:
                 continue
             if self.subscription.matches(message.topic):
                 skipped.remove(offset, offset)
-                self.unacked.delivered_at[offset] = message.received_at
                 redelivered = offset < cursor.redelivered_below
                 acknowledge = partial(self._acknowledge, offset)
                 result.append(with_ack(message, acknowledge, redelivered=redelivered))

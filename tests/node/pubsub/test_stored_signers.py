@@ -71,6 +71,21 @@ async def test_rejected_signers_unacked_messages_are_not_redelivered(tmp_path, h
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("how", REJECT)
+async def test_withheld_messages_do_not_await_the_subscribers_ack(tmp_path, how):
+    site = Site(tmp_path, "worker", "stolen", "honest")
+    async with worker_with_backlog(site):
+        pass
+    REJECT[how](site)
+    async with node(site, "worker") as worker, worker.subscribe(ack="manual", name="jobs") as jobs:
+        (message,) = await collect(jobs, 1)
+        unacked = inside.subscriptions(worker).catch_up_for(jobs).unacked
+        assert len(unacked.delivered_at) == 1
+        await message.ack()
+        assert not unacked.delivered_at
+
+
+@pytest.mark.slow
 async def test_running_node_does_not_replay_a_revoked_signers_messages(tmp_path):
     site = Site(tmp_path, "worker", "stolen", "honest")
     async with worker_with_backlog(site) as worker:
