@@ -198,6 +198,7 @@ class Revocation:
         unusable = list(damaged.values())
         intact = [file for file in files if file.name not in damaged]
         warnings = [warning for file in intact for warning in _file_warnings(file, issuers)]
+        warnings += _fallen_number_warnings(previous.crls, crls)
         for old, replacements in _unsuperseded_crls(previous.crls, crls):
             is_trusted = _signer_id(old) in trusted
             if not is_trusted and (not old.serials or _is_retired(old, retired, anchors)):
@@ -278,13 +279,39 @@ def _file_warnings(file: CrlFile, cas: Sequence[x509.Certificate]) -> Iterator[s
             yield f"{file.name}: {reason}"
 
 
+def _format_serials(serials: frozenset[int]) -> str:
+    text = ", ".join(f"{serial:x}" for serial in sorted(serials)[:_MAX_SERIALS_SHOWN])
+    omitted_count = len(serials) - _MAX_SERIALS_SHOWN
+    return f"{text} and {omitted_count:,} more" if omitted_count > 0 else text
+
+
+def _fallen_number_warnings(previous: Sequence[Crl], loaded: Sequence[Crl]) -> Iterator[str]:
+    """Warn of revocations that were made in an old copy of a CA, judging by the CRL number."""
+    by_series: dict[object, list[Crl]] = {}
+    for old in previous:
+        by_series.setdefault((old.name, old.key_id, old.series), []).append(old)
+    for new in loaded:
+        if new.number is None:
+            continue
+        series = by_series.get((new.name, new.key_id, new.series), ())
+        ahead = [
+            old.number
+            for old in series
+            if old.number is not None and old.number > new.number and _can_supersede(new, old)
+        ]
+        if ahead and (added := new.serials.difference(*(old.serials for old in series))):
+            yield (
+                f"{new.source}: revokes serial {_format_serials(added)}, but its CRL number fell "
+                f"from {max(ahead)} to {new.number}, so it comes from an old copy of the CA; if "
+                "another copy renews the CRL, revoke there too, or its next CRL will undo this"
+            )
+
+
 def _describe_loss(old: Crl, replacements: Sequence[Crl]) -> str:
     """Return the warning for a CRL that disappeared, or was rolled back to `replacements`."""
-    dropped = sorted(old.serials.difference(*(crl.serials for crl in replacements)))
+    dropped = old.serials.difference(*(crl.serials for crl in replacements))
     if dropped and replacements:
-        serials = ", ".join(f"{serial:x}" for serial in dropped[:_MAX_SERIALS_SHOWN])
-        if len(dropped) > _MAX_SERIALS_SHOWN:
-            serials += f" and {len(dropped) - _MAX_SERIALS_SHOWN:,} more"
+        serials = _format_serials(dropped)
         is_by_number = any(_is_rollback(crl, old) for crl in replacements)
         successor = f"a CRL number above {old.number}" if is_by_number else "a later CRL"
         return (
