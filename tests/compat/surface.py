@@ -17,6 +17,7 @@ import logging
 import os
 import re
 import tempfile
+import types
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -108,6 +109,8 @@ def describe_modules() -> Iterator[str]:
 def describe_value(name: str, value: object) -> Iterator[str]:
     if isinstance(value, type):
         yield from describe_class(name, value)
+    elif isinstance(value, types.GenericAlias):  # its signature depends on Python's patch release
+        yield f"{name} offers a call"
     elif callable(value):
         yield from describe_callable(name, value)
     else:

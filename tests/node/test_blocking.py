@@ -164,7 +164,7 @@ def test_on_gap_can_call_its_blocking_node(pair):
         inside.loop(a._node).call_soon_threadsafe(prices._subscription.signal_gap)
         b.broadcast(b"coffee", "prices")
         assert prices.get().payload == b"coffee"
-        assert reloaded == [b"4.20"]
+        assert set(reloaded) == {b"4.20"}  # the end of the join also counts as a gap
 
 
 def test_blocking_ack_is_recorded_before_it_returns(pair):

@@ -89,7 +89,9 @@ async def test_deny_entry_disconnects_only_the_matching_replica(pki, tmp_path, d
             assert all(message.payload == message.origin.encode() for message in messages)
         for each in others:
             watch = shop.watches[each]
-            assert {event["peer"] for event in watch.of("revoked.closed")} <= {stolen.id}
+            # A duplicate link may still await the Hello, which carries the instance name.
+            peers = {event["peer"] for event in watch.of("revoked.closed")}
+            assert peers <= {stolen.id, stolen.id.identity}
             assert set(watch.failed) <= {stolen.id}
         await until(lambda: not stolen.peers())
 
