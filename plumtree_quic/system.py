@@ -379,6 +379,30 @@ def process_state(pid: int) -> str:
     return state.strip()[:1].replace("U", "D")
 
 
+def listening_ports(pid: int, protocol: str) -> set[int]:
+    """Return the "tcp" or "udp" ports on which a process listens, as far as /proc shows them.
+
+    If its descriptors are hidden, as by systemd's PrivateUsers, all ports of its user count.
+    """
+    process = Path(f"/proc/{pid}")
+    files = set()
+    owner = None
+    ports = set()
+    with contextlib.suppress(OSError):
+        try:
+            for descriptor in (process / "fd").iterdir():
+                with contextlib.suppress(FileNotFoundError):  # closed meanwhile
+                    files.add(os.readlink(descriptor))
+        except PermissionError:
+            owner = process.stat().st_uid
+        for table in (protocol, f"{protocol}6"):
+            for line in (process / "net" / table).read_text().splitlines()[1:]:
+                _, local, remote, *_, uid, _, inode = line.split()[:10]
+                if remote.endswith(":0000") and (f"socket:[{inode}]" in files or int(uid) == owner):
+                    ports.add(int(local.rpartition(":")[2], 16))
+    return ports
+
+
 # --- commands suggested in error messages ---------------------------------------------------------
 
 SHOW_CPU = "top -pid {pid}" if _IS_MACOS else "top -p {pid}"

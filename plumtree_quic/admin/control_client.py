@@ -68,6 +68,12 @@ def is_running(path: Path) -> bool:
     return True
 
 
+def node_pid(path: Path) -> int:
+    """Return the ID of the process that listens on a socket, or 0 if unknown. Raises LinkError."""
+    with _connect(path) as connection:
+        return get_peer_pid(connection)
+
+
 def check_condition(text: str) -> None:
     """Raise ConfigError unless `text` matches one of CONDITIONS."""
     name, _, count = text.partition("=")

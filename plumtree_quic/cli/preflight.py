@@ -23,7 +23,7 @@ from pathlib import Path
 import attrs
 
 from plumtree_quic import structs, system
-from plumtree_quic.admin.control_client import send_request, socket_path
+from plumtree_quic.admin.control_client import node_pid, send_request, socket_path
 from plumtree_quic.admin.permissions import AccessControl
 from plumtree_quic.cli.connect import (
     DialAttempt,
@@ -54,6 +54,7 @@ from plumtree_quic.errors import (
     StoreError,
     escape,
 )
+from plumtree_quic.ids import NodeId
 from plumtree_quic.instance_dirs import STORE_FILE, instance_directories
 from plumtree_quic.net.engine.selection import choose_engine
 from plumtree_quic.net.engine.selftest import self_test
@@ -126,11 +127,11 @@ def run_checks(settings: Settings, timeout_s: float = 5.0) -> Iterator[Finding]:
             yield from _check_policy(settings.node.policy, settings.config, credentials)
     yield from _check_optional_packages(settings)
     yield from _check_tracing(settings)
-    is_running = credentials is not None and _is_running(settings.node, credentials)
-    addresses = yield from _check_port(settings.node, is_running=is_running)
-    yield from asyncio.run(_check_http(settings, is_running=is_running))
+    own_pids = [] if credentials is None else list(_find_own_pids(settings.node, credentials))
+    addresses = yield from _check_port(settings.node, own_pids)
+    yield from asyncio.run(_check_http(settings, own_pids))
     yield from check_socket_buffers()
-    yield from _check_state_dir(settings, is_running=is_running)
+    yield from _check_state_dir(settings, is_running=bool(own_pids))
     if credentials is not None:
         yield from _check_state_dir_cluster(settings.node, credentials)
     yield from _check_store(settings)
@@ -157,10 +158,14 @@ def _failure_from_error(check: str, error: Exception) -> Finding:
     return _finding(check, Severity.FAILURE, error, "correct this and run the check again")
 
 
-def _bind_failure(check: str, error: LinkError, *, is_running: bool) -> Finding:
-    """Report a bind error. A port in use is only a warning if this node is already running."""
-    if not (is_running and is_address_in_use(error)):
+def _bind_failure(
+    check: str, error: LinkError, protocol: str, port: int, own_pids: list[int]
+) -> Finding:
+    """Report a bind error, unless this node is already running and holds the port itself."""
+    if not (own_pids and is_address_in_use(error)):
         return _failure_from_error(check, error)
+    if any(port in system.listening_ports(pid, protocol) for pid in own_pids):
+        return _passed(check, f"{protocol.upper()} port {port} is in use by the running node")
     fix = "ignore this if the running node owns the port"
     return Finding(check, Severity.WARNING, Diagnostic(error).problem, fix)
 
@@ -331,15 +336,18 @@ def _check_security_log(log_file: str, state_dir: str | None) -> Finding:
     return _passed("security log", f"{log_file} is writable")
 
 
-def _is_running(node_settings: NodeSettings, credentials: Credentials) -> bool:
-    """Return whether this node is already running. Always False for a named instance."""
-    if node_settings.state_dir is None or node_settings.instance is not None:
-        return False
-    try:
-        status = send_request(socket_path(Path(node_settings.state_dir)), {"op": "status"})
-    except PlumtreeError:
-        return False
-    return bool(status["node_id"] == credentials.node_id)
+def _find_own_pids(node_settings: NodeSettings, credentials: Credentials) -> Iterator[int]:
+    """Yield the process ID (0 if unknown) of this node or its instances, if they are running."""
+    if node_settings.state_dir is None:
+        return
+    root = Path(node_settings.state_dir)
+    is_instance = node_settings.instance is not None
+    for directory in instance_directories(root) if is_instance else [root]:
+        with contextlib.suppress(PlumtreeError):
+            path = socket_path(directory)
+            node_id = NodeId(send_request(path, {"op": "status"})["node_id"])
+            if (node_id.identity if is_instance else node_id) == credentials.node_id:
+                yield node_pid(path)
 
 
 def _check_state_dir(settings: Settings, *, is_running: bool) -> Iterator[Finding]:
@@ -356,10 +364,9 @@ def _check_state_dir(settings: Settings, *, is_running: bool) -> Iterator[Findin
     yield from (
         _warning_from_text("state_dir", warning) for warning in writable_by_others(directory)
     )
-    if is_running:
-        message = f"this node is already running in {directory}"
-        fix = "restart it to apply changed settings"
-        yield Finding("state_dir", Severity.WARNING, message, fix)
+    if is_running and settings.node.instance is None:
+        message = f"this node is already running in {directory}; changed settings need a restart"
+        yield _passed("state_dir", message)
         return
     try:
         status = send_request(socket_path(directory), {"op": "status"})
@@ -498,7 +505,7 @@ class _LocalAddresses:
 
 
 def _check_port(
-    node_settings: NodeSettings, *, is_running: bool
+    node_settings: NodeSettings, own_pids: list[int]
 ) -> Generator[Finding, None, _LocalAddresses]:
     address = parse_address(node_settings.listen)
     advertise = node_settings.advertise
@@ -510,7 +517,7 @@ def _check_port(
         else:
             sock, advertise = bind_first_free(address, advertise)
     except LinkError as error:
-        yield _bind_failure("port", error, is_running=is_running)
+        yield _bind_failure("port", error, "udp", port, own_pids)
     else:
         with sock:
             if port:
@@ -527,7 +534,7 @@ def _effective_address(listen: str, address: Address, port: int) -> str:
     return listen if address[1] in (0, port) else join_address(address[0], port)
 
 
-async def _check_http(settings: Settings, *, is_running: bool) -> list[Finding]:
+async def _check_http(settings: Settings, own_pids: list[int]) -> list[Finding]:
     """Bind the `http` and `http_probes` addresses at the same time, as a node would."""
     try:
         from plumtree_quic.admin.http import listen_address, open_server
@@ -547,7 +554,7 @@ async def _check_http(settings: Settings, *, is_running: bool) -> list[Finding]:
                 )
                 stack.callback(server.close)
             except LinkError as error:
-                findings.append(_bind_failure(setting_name, error, is_running=is_running))
+                findings.append(_bind_failure(setting_name, error, "tcp", address[1], own_pids))
             except PlumtreeError as error:
                 findings.append(_failure_from_error(setting_name, error))
             else:
@@ -626,7 +633,10 @@ def _check_seeds(
             yield finding
             if rtt_s is not None:
                 max_rtt_s = max(rtt_s, max_rtt_s or 0.0)
-    if max_rtt_s is None:
+    is_only_seed = all(
+        isinstance(target, Finding) and target.severity is Severity.PASSED for target in targets
+    )
+    if max_rtt_s is None and not is_only_seed:
         message = "not checked: no seed responded, so the round-trip time is unknown"
         yield Finding("timeouts", Severity.WARNING, message, "check again when a seed is running")
     return max_rtt_s

@@ -478,22 +478,56 @@ async def test_state_dir_of_another_node_fails(capsys):
     )
 
 
-async def test_changed_settings_can_be_checked_while_the_node_runs(capsys):
+@contextlib.asynccontextmanager
+async def own_node_running(**options):
+    """Run the node that the settings describe, and yield its UDP and HTTP address."""
     listen = f"{SPARE_HOST}:{free_port(SPARE_HOST)}"
-    flags = ("--listen", listen, "--http", listen)
-    async with node_of("a", listen, state_dir="state") as node:
+    async with node_of("a", listen, state_dir="state", **options) as node:
         control, http = ControlServer(node, "state"), HttpServer(node, listen)
         await control.start()
         await http.start()
         try:
-            findings = await asyncio.to_thread(run_check, capsys, *flags)
+            yield listen
         finally:
             await http.close()
             await control.close()
+
+
+@pytest.mark.linux
+async def test_own_ports_and_directory_pass_while_the_node_runs(capsys):
+    async with own_node_running() as listen:
+        flags = ("--listen", listen, "--http", listen, "--seed", listen)
+        findings = await asyncio.to_thread(run_check, capsys, *flags)
+    assert "timeouts" not in findings
     for check in ("state_dir", "port", "http"):
         [(verdict, text)] = findings[check]
-        assert verdict == "warning"
+        assert verdict == "pass"
         assert ("this node" if check == "state_dir" else "the running node") in text
+
+
+@pytest.mark.linux
+async def test_forwarded_port_passes_while_the_instance_runs(capsys):
+    async with own_node_running(instance="one") as listen:
+        flags = ("--listen", listen, "--advertise", "127.0.0.1:9", "--instance", "one")
+        findings = await asyncio.to_thread(run_check, capsys, *flags)
+    assert [verdict for verdict, _ in findings["port"]] == ["pass"]
+
+
+@pytest.mark.parametrize(
+    ("check", "flag", "kind"),
+    [("port", "--listen", socket.SOCK_DGRAM), ("http", "--http", socket.SOCK_STREAM)],
+)
+async def test_port_of_another_process_warns_while_the_node_runs(capsys, check, flag, kind):
+    with socket.socket(type=kind) as taken:
+        taken.bind(("127.0.0.1", 0))
+        if kind == socket.SOCK_STREAM:
+            taken.listen()
+        address = f"127.0.0.1:{taken.getsockname()[1]}"
+        other = subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[taken.fileno()])
+    with other:
+        async with own_node_running():
+            findings = await asyncio.to_thread(run_check, capsys, flag, address)
+    assert [verdict for verdict, _ in findings[check]] == ["warning"]
 
 
 async def test_resources_used_by_a_sibling_do_not_fail_a_worker(capsys):
