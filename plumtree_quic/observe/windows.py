@@ -80,11 +80,12 @@ class RecentNodes:
 
     def add(self, node_id: NodeId, now: float) -> None:
         """Add a node, or refresh its timestamp."""
+        while self._added_at and now - next(iter(self._added_at.values())) >= self.window_s:
+            del self._added_at[next(iter(self._added_at))]
         self._added_at.pop(node_id, None)
         self._added_at[node_id] = now
 
     def nodes(self, now: float) -> tuple[NodeId, ...]:
-        """Return the nodes, least recently added first."""
-        while self._added_at and now - next(iter(self._added_at.values())) >= self.window_s:
-            del self._added_at[next(iter(self._added_at))]
-        return tuple(self._added_at)
+        """Return the nodes, least recently added first. Thread-safe."""
+        entries = self._added_at.copy().items()
+        return tuple(node_id for node_id, added_at in entries if now - added_at < self.window_s)

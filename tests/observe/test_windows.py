@@ -74,3 +74,10 @@ def test_node_stays_recent_for_one_window_after_it_was_last_added():
     assert recent_nodes.nodes(69.0) == ("b", "a")
     assert recent_nodes.nodes(70.0) == ("a",)
     assert recent_nodes.nodes(90.0) == ()
+
+
+def test_recent_nodes_expire_even_if_nobody_reads_them():
+    recent_nodes = RecentNodes(60.0)
+    for second in range(1_000):
+        recent_nodes.add(f"node{second}", second)
+    assert len(recent_nodes._added_at) == 60

@@ -769,3 +769,36 @@ def test_full_disk_at_startup_asks_for_space_instead_of_discarding_the_store(tmp
 
     with pytest.raises(StoreError, match="disk is full; free some space"):
         Driven(sqlite_store(tmp_path, connect=connect))
+
+
+# --- origins ---
+
+
+def stored_origins(directory):
+    with closing(sqlite3.connect(directory / "store.db")) as db:
+        return {node_id.decode() for (node_id,) in db.execute("SELECT node_id FROM origins")}
+
+
+@pytest.mark.parametrize("per_transaction", [1, 3, 100])
+def test_origin_is_stored_exactly_as_long_as_it_has_bundles(tmp_path, per_transaction):
+    bundles = list(enumerate("abacdefeba", 1))
+    with opened(sqlite_store(tmp_path, messages_max=3)) as driven:
+        for start in range(0, len(bundles), per_transaction):
+            with driven.store._condition:
+                for seq, origin in bundles[start : start + per_transaction]:
+                    driven.put(signed(seq, origin=origin), origin)
+            driven.settle()
+            latest = bundles[: start + per_transaction][-3:]
+            assert stored_origins(tmp_path) == {node(origin) for _, origin in latest}
+    with opened(sqlite_store(tmp_path)) as driven:
+        assert [each.origin for each in driven.read_from(1).kept] == list(map(node, "eba"))
+
+
+def test_origin_is_deleted_with_its_last_stream(tmp_path):
+    with opened(sqlite_store(tmp_path)) as driven:
+        for epoch in (1, 2):
+            driven.put(signed(1, epoch=epoch))
+        for epoch, remaining in ((1, {node("o")}), (2, set())):
+            driven.store.forget((key("o"), epoch))
+            driven.settle()
+            assert stored_origins(tmp_path) == remaining

@@ -1,6 +1,5 @@
 """A replica's side of the exchange with keepers. See proto/keepers/kept_group.py for theirs."""
 
-from collections import defaultdict
 from collections.abc import Callable, Sequence
 from itertools import islice
 
@@ -60,9 +59,7 @@ class Answers:
 
     _replica: Replica
     _concurrency: int
-    _budgets: defaultdict[NodeId, TokenBucket] = attrs.field(
-        factory=lambda: defaultdict(lambda: TokenBucket(RANGES_PER_S, RANGES_BURST))
-    )
+    _budgets: dict[NodeId, TokenBucket] = attrs.field(factory=dict)
 
     def apply(
         self, keeper: NodeId, offer: Offer, now: float, spans: SeqSets[Process] | None = None
@@ -77,7 +74,7 @@ class Answers:
                 replica.share_done(stream, others, now)
         self._apply_dropped(keeper, offer.dropped, now)
         self._apply_marks(keeper, offer.marks, now)
-        is_overdrawn = not self._budgets[keeper.identity].take(now, 0)
+        is_overdrawn = not self._budget(keeper, now).take(now, 0)
         return replica.room(FULL_SHARE) > 0 and not is_overdrawn
 
     def before_adding(self, offer: Offer, spans: SeqSets[Process], now: float) -> None:
@@ -95,7 +92,17 @@ class Answers:
 
     def charge(self, keeper: NodeId, cost: float, now: float) -> None:
         """Note by how much a keeper's bundles have changed the `footprint`."""
-        self._budgets[keeper.identity].spend(max(0.0, cost), now)
+        self._budget(keeper, now).spend(max(0.0, cost), now)
+
+    def _budget(self, keeper: NodeId, now: float) -> TokenBucket:
+        if keeper.identity not in self._budgets:
+            # A full budget is the same as a new one. Dropping any other would forgive its debt.
+            for identity, budget in list(self._budgets.items()):
+                budget.refill(now)
+                if budget.level >= budget.burst:
+                    del self._budgets[identity]
+            self._budgets[keeper.identity] = TokenBucket(RANGES_PER_S, RANGES_BURST)
+        return self._budgets[keeper.identity]
 
     def _may_remember(
         self, keeper: NodeId, stream: Process, ranges: Sequence[Range], now: float
@@ -104,7 +111,7 @@ class Answers:
             cost = STREAM_COST + len(ranges)
         else:
             cost = sum(not state.done.covers(*each) for each in ranges)
-        return self._budgets[keeper.identity].take(now, cost)
+        return self._budget(keeper, now).take(now, cost)
 
     def _apply_dropped(self, keeper: NodeId, dropped: SeqRanges, now: float) -> None:
         replica = self._replica

@@ -191,6 +191,15 @@ def test_results_within_bundles_are_applied_without_any_budget():
     assert progress_of(target, 40).done == ((5, 9), (12, 12))
 
 
+def test_only_budgets_that_have_refilled_are_dropped():
+    served = Answers(alone(), 1)
+    served.charge(EVIL, 2 * answers.RANGES_BURST, 0.0)
+    for number in range(100):
+        served.charge(NodeId(f"spiffe://shop/job{number}"), 5, 10.0 * number)
+    assert set(served._budgets) == {EVIL, "spiffe://shop/job99"}
+    assert not served.apply(EVIL, Offer(receiver_epoch=1), 1_000.0)
+
+
 def test_budget_allows_a_gap_after_each_of_a_million_jobs_but_not_many_more():
     target = alone()
     served = Answers(target, 1)
