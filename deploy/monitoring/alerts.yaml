@@ -544,24 +544,28 @@ groups:
         expr: >-
           0 * last_over_time(plumtree:waiting_jobs[1s])
           + ignoring (outbox) group_left timestamp(plumtree_kept_group_pending)
+      # The jobs that were still unaccounted for at the previous evaluation. This is the expensive
+      # rule, but a shorter range would forget them during an outage of Prometheus.
+      - record: plumtree:waiting_jobs:previous
+        expr: last_over_time(plumtree:waiting_jobs:accounted[7d]) > 0
       # The waiting jobs, but each series ends with a 0 if a later scrape of any node accounts for
       # its outbox. One that ends otherwise has disappeared. A starting node has yet to count its jobs.
       - record: plumtree:waiting_jobs:accounted
         expr: >-
           last_over_time(plumtree:waiting_jobs[1s])
           or 0 * (
-            last_over_time(plumtree:waiting_jobs:accounted[7d]) > 0
+            last_over_time(plumtree:waiting_jobs:previous[1s])
             and on (job, outbox) (plumtree_outbox_info unless on (job, instance) plumtree_uptime_seconds < 5)
             unless last_over_time(plumtree:waiting_jobs:timestamp[5m])
             >= on (job, outbox) group_left max by (job, outbox) (timestamp(plumtree_outbox_info))
-            or last_over_time(plumtree:waiting_jobs:accounted{outbox=""}[7d]) > 0
+            or last_over_time(plumtree:waiting_jobs:previous{outbox=""}[1s])
             and on (job, instance) (plumtree_members unless on (job, instance) plumtree_uptime_seconds < 5)
           )
       # Wait long enough for a volume to move to another host.
       - alert: PlumtreePublisherMissing
         expr: >-
-          last_over_time(plumtree:waiting_jobs:accounted[7d]) > 0
-          unless last_over_time(plumtree:waiting_jobs[1s])
+          last_over_time(plumtree:waiting_jobs:previous[1s])
+          unless last_over_time(plumtree:waiting_jobs:accounted[1s])
         for: 5m
         labels: {severity: critical}
         annotations:

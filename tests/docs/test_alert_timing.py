@@ -118,6 +118,10 @@ def test_outbox_that_is_adopted_between_two_default_evaluations_does_not_fire(ch
     check(MISSING, series, {"any": False})
 
 
+def test_only_one_rule_reads_a_week_of_samples():
+    assert sum(rule["expr"].count("[7d]") for group in GROUPS for rule in group["rules"]) == 1
+
+
 def test_rolling_update_with_a_backlog_does_not_fire(check):
     series = {}
     for number in range(8):
