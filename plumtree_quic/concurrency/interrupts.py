@@ -48,7 +48,9 @@ def _find_future(error: BaseException, frames: list[FrameType]) -> object:
 
 
 def _is_from_signal(error: BaseException, frames: list[FrameType]) -> bool:
-    if threading.current_thread() is not threading.main_thread():
+    # A thread pool's result can be ready before it is awaited, which leaves no future to find.
+    is_from_pool = any(frame.f_code.co_qualname == "_WorkItem.run" for frame in frames)
+    if is_from_pool or threading.current_thread() is not threading.main_thread():
         return False
     if isinstance(error, SystemExit):
         return any(_is_signal_handler(frame, frames) for frame in frames[1:])

@@ -4,6 +4,7 @@ import asyncio
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import anyio
@@ -139,6 +140,18 @@ def raise_keyboard_interrupt(*_):
     raise KeyboardInterrupt
 
 
+async def read_from_a_thread_pool():
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(raise_keyboard_interrupt).result()
+
+
+async def await_a_failed_future():
+    """Like that of a process pool, whose workers also get the terminal's Ctrl-C."""
+    future = asyncio.Future()
+    future.get_loop().call_soon(future.set_exception, KeyboardInterrupt())
+    await future
+
+
 async def call_the_handler():
     exit_now(SIGNAL, None)
 
@@ -149,7 +162,7 @@ async def hit_an_alarm():
 
 
 @pytest.mark.parametrize(
-    "fault", [call_the_handler, hit_an_alarm, partial(asyncio.to_thread, raise_keyboard_interrupt)]
+    "fault", [call_the_handler, hit_an_alarm, read_from_a_thread_pool, await_a_failed_future]
 )
 def test_other_exceptions_remain_failures(pki, fault):
     log = []
