@@ -241,7 +241,7 @@ class Reloader:
             self._stale_crls = stale
             driver.revalidate()
             yield from self._check_own_revocation(driver)
-        for reason in (*revocation.problems, *stale, *unknown_reasons):
+        for reason in (*revocation.problems, *revocation.notices, *stale, *unknown_reasons):
             if reason not in self._crl_warnings:
                 self._crl_warnings.add(reason)
                 yield "crl.unusable", {"reason": reason}

@@ -73,6 +73,7 @@ class Revocation:
         unread: Error messages by file name, for damaged files that have never been parsed
             successfully. Such a file might revoke any certificate, so no chain counts as good.
         retained: The subset of `crls` that is no longer in the files.
+        notices: Warnings about the latest change. Unlike new `problems`, they do not delay it.
     """
 
     crls: tuple[Crl, ...] = ()
@@ -82,6 +83,7 @@ class Revocation:
     unusable: tuple[str, ...] = ()
     unread: dict[str, str] = attrs.field(factory=dict)
     retained: frozenset[Crl] = frozenset()
+    notices: tuple[str, ...] = ()
     _is_configured: bool = False
     # CAs that were removed from ca_path at run time. Their CRLs may then be dropped as well.
     _retired: frozenset[CaId] = frozenset()
@@ -198,7 +200,7 @@ class Revocation:
         unusable = list(damaged.values())
         intact = [file for file in files if file.name not in damaged]
         warnings = [warning for file in intact for warning in _file_warnings(file, issuers)]
-        warnings += _fallen_number_warnings(previous.crls, crls)
+        notices = tuple(_fallen_number_warnings(previous.crls, crls))
         for old, replacements in _unsuperseded_crls(previous.crls, crls):
             is_trusted = _signer_id(old) in trusted
             if not is_trusted and (not old.serials or _is_retired(old, retired, anchors)):
@@ -221,6 +223,7 @@ class Revocation:
             unusable=tuple(unusable),
             unread={name: damaged[name] for name in damaged if name not in previously_read},
             retained=frozenset(crls).difference(*(file.crls for file in files)),
+            notices=notices,
             is_configured=True,
             retired=retired,
         )

@@ -730,23 +730,23 @@ def test_later_crl_may_drop_a_serial_if_its_number_is_higher_or_there_was_none(p
 def test_later_crl_that_drops_nothing_needs_no_higher_number(pki, new):
     a = pki.node("a").cert
     revocation = reloaded(pki, numbered(pki, 3, a, age=2), numbered(pki, new, a, age=1))
-    assert (revocation.problems, len(revocation.crls)) == ((), 1)
+    assert (revocation.problems, revocation.notices, len(revocation.crls)) == ((), (), 1)
 
 
 def test_revocation_under_a_lower_number_warns_but_changes_no_decision(pki):
     a = pki.node("a").cert
     revocation = reloaded(pki, numbered(pki, 5, age=3), numbered(pki, 2, a, age=2))
-    (problem,) = revocation.problems
+    (problem,) = revocation.notices
     assert f"revokes serial {a.serial_number:x}, but its CRL number fell from 5 to 2" in problem
-    assert (revocation.unusable, statuses(revocation, a)) == ((), ["revoked"])
+    assert (revocation.problems, statuses(revocation, a)) == ((), ["revoked"])
     revocation = load(pki, numbered(pki, 6, age=1), previous=revocation)
-    assert (revocation.problems, statuses(revocation, a)) == ((), ["good"])
+    assert (revocation.notices, statuses(revocation, a)) == ((), ["good"])
 
 
 @pytest.mark.parametrize(("old", "new"), [(3, 4), (3, 3), (None, 0), (3, None)])
 def test_revocation_does_not_warn_unless_the_number_fell(pki, old, new):
     a = pki.node("a").cert
-    assert reloaded(pki, numbered(pki, old, age=2), numbered(pki, new, a, age=1)).problems == ()
+    assert reloaded(pki, numbered(pki, old, age=2), numbered(pki, new, a, age=1)).notices == ()
 
 
 def test_lower_number_from_another_ca_with_the_same_name_does_not_warn():
@@ -755,7 +755,7 @@ def test_lower_number_from_another_ca_with_the_same_name_does_not_warn():
     files = [("old", numbered(old, 5, age=2))]
     previous = load_files(files, anchors)
     files.append(("new", numbered(new, 1, new.node("a").cert, age=1)))
-    assert load_files(files, anchors, previous=previous).problems == ()
+    assert load_files(files, anchors, previous=previous).notices == ()
 
 
 def test_rollback_lasts_until_the_number_passes_the_old_one(pki):
