@@ -341,12 +341,13 @@ def _find_own_pids(node_settings: NodeSettings, credentials: Credentials) -> Ite
     if node_settings.state_dir is None:
         return
     root = Path(node_settings.state_dir)
-    is_instance = node_settings.instance is not None
-    for directory in instance_directories(root) if is_instance else [root]:
+    instance = node_settings.instance
+    for directory in [root] if instance is None else instance_directories(root):
         with contextlib.suppress(PlumtreeError):
             path = socket_path(directory)
             node_id = NodeId(send_request(path, {"op": "status"})["node_id"])
-            if (node_id.identity if is_instance else node_id) == credentials.node_id:
+            is_same_instance = instance in ("auto", node_id.instance or None)
+            if is_same_instance and node_id.identity == credentials.node_id:
                 yield node_pid(path)
 
 
@@ -554,7 +555,8 @@ async def _check_http(settings: Settings, own_pids: list[int]) -> list[Finding]:
                 )
                 stack.callback(server.close)
             except LinkError as error:
-                findings.append(_bind_failure(setting_name, error, "tcp", address[1], own_pids))
+                pids = [] if node.http == node.http_probes else own_pids  # only one can have it
+                findings.append(_bind_failure(setting_name, error, "tcp", address[1], pids))
             except PlumtreeError as error:
                 findings.append(_failure_from_error(setting_name, error))
             else:

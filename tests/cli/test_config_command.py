@@ -506,11 +506,19 @@ async def test_own_ports_and_directory_pass_while_the_node_runs(capsys):
 
 
 @pytest.mark.linux
-async def test_forwarded_port_passes_while_the_instance_runs(capsys):
+@pytest.mark.parametrize(("instance", "expected"), [("one", "pass"), ("two", "failure")])
+async def test_forwarded_port_passes_only_for_the_running_instance(capsys, instance, expected):
     async with own_node_running(instance="one") as listen:
-        flags = ("--listen", listen, "--advertise", "127.0.0.1:9", "--instance", "one")
+        flags = ("--listen", listen, "--advertise", "127.0.0.1:9", "--instance", instance)
         findings = await asyncio.to_thread(run_check, capsys, *flags)
-    assert [verdict for verdict, _ in findings["port"]] == ["pass"]
+    assert [verdict for verdict, _ in findings["port"]] == [expected]
+
+
+async def test_own_port_cannot_serve_both_page_and_probes(capsys):
+    async with own_node_running() as listen:
+        flags = ("--http", listen, "--http-probes", listen)
+        findings = await asyncio.to_thread(run_check, capsys, *flags)
+    assert [verdict for verdict, _ in findings["http_probes"]] == ["failure"]
 
 
 @pytest.mark.parametrize(
