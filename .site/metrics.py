@@ -196,7 +196,7 @@ of a stopped instance, or cannot do so. The message names the directory and the 
 application code. |
 | `subscriber.unfinished`, `handler.unfinished`, `handler.unanswered`, `main.unfinished`, \
 `node.unacknowledged`, `node.unsent`, `node.killed` | Shutdown interrupted work. Raise \
-`shutdown_timeout`, and send only one signal. |
+`shutdown_timeout`, send only one signal, and [let calls finish](embedding.md#signals). |
 | `store.bypassed` | Extend your store subclass to [cover the outbox](security.md#data-at-rest). |
 | `store.failing`, `store.unreadable`, `store.recovered`, `store.corrupt`, `store.stuck`, \
 `store.unwritten`, `node.store_not_closed`, `node.epoch_not_kept`, `node.peers_not_kept` | \

@@ -1,4 +1,4 @@
-"""Tells a signal that should stop the program from an error of the user function that it hit.
+"""Lets a signal stop the program while a user function is running.
 
 Python runs a signal handler on top of whichever code the main thread is executing, so its exception
 can come out of a subscriber or handler, whose exceptions are otherwise contained.
@@ -7,11 +7,12 @@ can come out of a subscriber or handler, whose exceptions are otherwise containe
 import asyncio
 import inspect
 import signal
-import sys
 import threading
 import traceback
 from functools import partial
 from types import CodeType, FrameType
+
+_LOOP_FRAMES = ("BaseEventLoop._run_once", "uvloop.loop.Loop.run_forever")
 
 
 def forward_signal(error: BaseException) -> bool:
@@ -24,18 +25,17 @@ def forward_signal(error: BaseException) -> bool:
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     if not _is_from_signal(error, frames):
         return False
-    # A child task has stopped the loop already. An executor's future has it from somewhere else.
+    # In a child task, it has stopped the loop already. A second stop would abort the shutdown.
     if (future := _find_future(error, frames)) is not None:
-        return isinstance(future, asyncio.Task)
-    asyncio.get_running_loop().call_soon(_raise_once, error)
+        return isinstance(future, asyncio.Task)  # any other future has it from an executor
+    # A TaskGroup does not keep its child, but the traceback then includes the loop's own frames.
+    if not any(frame.f_code.co_qualname in _LOOP_FRAMES for frame in frames):
+        asyncio.get_running_loop().call_soon(_raise, error)
     return True
 
 
-def _raise_once(error: BaseException) -> None:
-    # A TaskGroup repeats the exception of a child that it no longer refers to. Raising it during
-    # the cleanup of `asyncio.run` would cut the graceful shutdown short.
-    if error is not sys.exception():
-        raise error
+def _raise(error: BaseException) -> None:
+    raise error
 
 
 def _find_future(error: BaseException, frames: list[FrameType]) -> object:
@@ -58,18 +58,20 @@ def _is_from_signal(error: BaseException, frames: list[FrameType]) -> bool:
 
 
 def _is_signal_handler(frame: FrameType, frames: list[FrameType]) -> bool:
-    """Recognize a handler by its arguments, which are a signal number and the interrupted frame.
+    """Recognize a handler by two of three signs, because each can be missing or misleading.
 
-    Whether it is installed proves nothing: it can uninstall itself, or be called as a function.
+    It can uninstall itself, overwrite or delete an argument, or be called as a plain function.
     """
+    is_installed = any(frame.f_code is _code_of(signal.getsignal(each)) for each in signal.Signals)
     names, varargs, _, variables = inspect.getargvalues(frame)
     if any(name not in variables for name in (*names, varargs) if name):  # `del signum, frame`
-        return any(frame.f_code is _code_of(signal.getsignal(each)) for each in signal.Signals)
+        return is_installed
     arguments = [variables[name] for name in names]
-    if varargs and isinstance(variables[varargs], tuple):
+    if varargs and type(variables[varargs]) is tuple:
         arguments += variables[varargs]
     has_frame = any(type(each) is FrameType and each in frames for each in arguments)
-    return has_frame and any(type(each) in (int, signal.Signals) for each in arguments)
+    has_signum = any(type(each) is int and 0 < each < signal.NSIG for each in arguments)
+    return is_installed + has_frame + has_signum >= 2
 
 
 def _code_of(handler: object) -> CodeType | None:

@@ -31,7 +31,7 @@ registered: weakref.WeakSet[object] = weakref.WeakSet()
 """The functions that have been registered, so that `typed` can tell that it came too late."""
 
 
-class Interrupted(BaseException):
+class InterruptedBySignal(BaseException):
     """The outcome of a call that a signal has cut off. It is unfinished, but has not failed."""
 
 
@@ -66,13 +66,13 @@ def call(context: Context, function: Callable[..., object], *arguments: object) 
 
 
 def check_signal(error: BaseException) -> BaseException:
-    """Return what a user function raised, or `Interrupted` if that is now stopping the program."""
+    """Return what a user function raised, or `InterruptedBySignal` if it stops the program."""
     if not isinstance(error, SystemExit | KeyboardInterrupt | BaseExceptionGroup):
         return error
     # Imported here, because a blocking client loads this module without needing asyncio.
     from plumtree_quic.concurrency.interrupts import forward_signal
 
-    return Interrupted() if forward_signal(error) else error
+    return InterruptedBySignal() if forward_signal(error) else error
 
 
 def is_awaitable(result: object) -> TypeGuard[Awaitable[Any]]:

@@ -67,6 +67,22 @@ async def cold_start(caller, server):
     assert await asyncio.gather(*calls) == [b"done"] * 300
 
 
+async def fallback_within_the_timeout(caller, server):
+    server.handler("exact", lambda _: asyncio.sleep(6, b"exact"), concurrency=1)
+    server.handler("rough", lambda _: asyncio.sleep(1, b"rough"))
+
+    async def call():
+        async with asyncio.timeout(10):
+            try:
+                return await caller.request_any(b"", handler="exact")
+            except HandlerBusy:
+                return await caller.request_any(b"", handler="rough")
+
+    for _ in range(3):
+        await call()
+    assert sorted(await asyncio.gather(call(), call())) == [b"exact", b"rough"]
+
+
 async def main(program):
     async with cluster(2) as net:
         await program(*net)

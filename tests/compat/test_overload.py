@@ -54,6 +54,7 @@ with Client(".") as client:
         ("0.4.0", "timeout_in_a_queue"),
         ("0.5.0", "retry_when_busy"),
         ("0.6.0", "cold_start"),
+        ("0.7.0", "fallback_within_the_timeout"),
     ],
     indirect=["release"],
 )

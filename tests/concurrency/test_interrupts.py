@@ -36,6 +36,17 @@ def delete_arguments_and_exit(code, signum, frame):
     sys.exit(code)
 
 
+def name_the_signal_and_exit(signum, frame):
+    signum = signal.Signals(signum).name
+    sys.exit(7)
+
+
+def walk_the_stack_and_exit(signum, frame):
+    while frame is not None:
+        frame = frame.f_back
+    sys.exit(7)
+
+
 def time_out(*_):
     raise TimeoutError
 
@@ -81,6 +92,8 @@ async def deliver(pki, log, fault=interrupt, **options):
     [
         exit_now,
         uninstall_and_exit,
+        name_the_signal_and_exit,
+        walk_the_stack_and_exit,
         Service(),
         partial(lambda code, *_: sys.exit(code), 7),
         partial(delete_arguments_and_exit, 7),
@@ -206,7 +219,7 @@ def run_and_resume(main):
         loop.run_until_complete(task)
 
 
-@pytest.mark.parametrize("fault", [interrupt, under_wait_for])
+@pytest.mark.parametrize("fault", [interrupt, in_a_child_task, under_wait_for])
 def test_subscriber_goes_on_if_the_program_resumes(pki, fault):
     log = []
     run_and_resume(deliver(pki, log, fault))

@@ -19,7 +19,7 @@ from plumtree_quic.client.transport import workers
 from plumtree_quic.client.transport.connection import Connection
 from plumtree_quic.concurrency.loop_thread import running_loop, wait_for
 from plumtree_quic.concurrency.stepping import Stepper
-from plumtree_quic.concurrency.user_code import CallOutcome, Interrupted, discard
+from plumtree_quic.concurrency.user_code import CallOutcome, InterruptedBySignal, discard
 from plumtree_quic.errors import PlumtreeError
 
 logger = logging.getLogger("plumtree_quic")
@@ -167,7 +167,7 @@ class SubscriberTask(SubscriberRunner):
             await asyncio.wait([child])
             return (None, asyncio.CancelledError()) if child.cancelled() else outcomes[0]
         except asyncio.CancelledError:
-            if not (outcomes and isinstance(outcomes[0][1], Interrupted)):
+            if not (outcomes and isinstance(outcomes[0][1], InterruptedBySignal)):
                 raise
             task.cancel()  # takes effect once the interruption has been logged
             return outcomes[0]

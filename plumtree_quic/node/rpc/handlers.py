@@ -24,7 +24,7 @@ from plumtree_quic.concurrency.stepping import Stepper
 from plumtree_quic.concurrency.threads import DaemonThreadPool
 from plumtree_quic.concurrency.user_code import (
     CallOutcome,
-    Interrupted,
+    InterruptedBySignal,
     UserCall,
     call,
     check_function,
@@ -311,6 +311,8 @@ class Handlers:
         """Return whether a request can be queued. A caller that has more loses its newest."""
         if handler.waiting.size + handler.arriving.size < MAX_WAITING:
             return True
+        if self.scheduler.shed_one_late(handler):
+            return True
         longest = max(handler.waiting.longest(), handler.arriving.longest(), key=len)
         if len(longest) <= len(handler.waiting.of(caller)) + len(handler.arriving.of(caller)) + 1:
             return False
@@ -506,7 +508,7 @@ class Handlers:
             label = f"handler {incoming.handler.label}"
             self._failures.on_invalid_payload(label, incoming.request.origin, error)
             return
-        if isinstance(error, Interrupted):
+        if isinstance(error, InterruptedBySignal):
             incoming.count_failure("unanswered")
             text = "a call to handler %s was interrupted by a signal"
             logger.warning(text, incoming.handler.label, extra={"event": "handler.unanswered"})

@@ -5,6 +5,7 @@ import logging
 import time
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING
 
 import attrs
@@ -45,8 +46,9 @@ class Handler:
         overdue: requests that are still running long after their caller stopped waiting.
         watchers: the callers that want to know of a free slot, and the `seq` of their WATCH.
         health: recent successes, errors and stalls.
-        queued_since: the monotonic time since which `waiting` has lacked a slot; inf while its
-            requests cannot use a free one.
+        queued_since: when `waiting` became non-empty (monotonic), or inf if it is all too late.
+        last_deadline: the latest deadline in `waiting` once it is all too late, and otherwise inf.
+            It saves scanning that queue again after every call.
     """
 
     label: str
@@ -64,6 +66,7 @@ class Handler:
     watchers: dict[NodeId, int] = attrs.field(factory=dict)
     history: CallHistory = attrs.field(factory=CallHistory)
     queued_since: float = 0.0
+    last_deadline: float = inf
     stats: CallStats = attrs.field(factory=partial(CallStats.zero, HANDLER_REASONS))
 
     @property
@@ -73,7 +76,7 @@ class Handler:
 
     @property
     def is_warming_up(self) -> bool:
-        """Whether calls are running, and those that have succeeded may all be a slot's first."""
+        """Whether calls are running, and at most one call per slot has succeeded so far."""
         return bool(self.running) and len(self.history.successful) <= self.concurrency
 
     def has_slot_for(self, caller: NodeId) -> bool:
@@ -125,6 +128,7 @@ class IncomingRequest:
         overdue_timer: reports a handler that keeps running after the request was abandoned.
         span: lasts until the request is answered, rejected or abandoned. None if it is not traced.
         has_failed: whether the handler's `stats` count it as failed.
+        is_passed_over: whether `queue_timer` was brought forward, because it seemed too late.
     """
 
     handler: Handler
@@ -144,6 +148,7 @@ class IncomingRequest:
     overdue_timer: asyncio.TimerHandle | None = None
     span: "OpenSpan | None" = None
     has_failed: bool = False
+    is_passed_over: bool = False
 
     def age_s(self, now: float) -> float:
         """Return the time since the request arrived. `now` is in event loop time."""

@@ -6,7 +6,6 @@
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping
-from itertools import filterfalse
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -59,6 +58,7 @@ class Scheduler:
         now = time.monotonic()
         if not handler.waiting.size or handler.queued_since == inf:
             handler.queued_since = now
+        handler.last_deadline = inf
         incoming.move_to(handler.waiting)
         # A move repeats the upload of a large request, so it must first have waited for as long.
         upload_s = now - incoming.arrived_at
@@ -116,26 +116,66 @@ class Scheduler:
 
     def start_waiting(self, handler: Handler) -> None:
         """Fill the free slots from the queue, and offer the rest to the callers that watch."""
-        while handler.waiting.size and not handler.is_full:
-            incoming = next(filterfalse(self._is_too_late, self._by_priority(handler)), None)
-            if incoming is None:
-                self._pass_over_queue(handler)
-                break
-            handler.queued_since = min(handler.queued_since, time.monotonic())
-            handler.waiting.end_turn(incoming.request.origin)
-            self._start_delayed(incoming)
+        while handler.waiting.size and not handler.is_full and self._start_next(handler):
+            pass
+        if self.is_leaving and not handler.running:  # no quicker call can end anymore
+            for incoming in list(filter(self._is_too_late, handler.waiting)):
+                self._shed(incoming)
         if handler.watchers and not handler.is_full:
             self._report_free_slots(handler)
 
-    def _pass_over_queue(self, handler: Handler) -> None:
-        """Leave a slot free. Late requests stay queued as long as a quicker call may yet end."""
-        handler.queued_since = inf
-        has_drained = self.is_leaving and not handler.running
-        for incoming in list(handler.waiting):
-            # A large request holds memory that the uploads of newer ones need.
-            blocks_uploads = incoming.transfer is not None and not handler.is_warming_up
-            if (has_drained or blocks_uploads) and self._is_too_late(incoming):
-                self._shed(incoming)
+    def _start_next(self, handler: Handler) -> bool:
+        """Start the first request that can finish, if any, and pass over those ahead of it."""
+        if handler.last_deadline - self._transport.loop.time() < handler.history.quickest_s:
+            return False
+        chosen = None
+        too_late = []
+        for incoming in self._by_priority(handler):
+            if not self._is_too_late(incoming):
+                chosen = incoming
+                break
+            too_late.append(incoming)
+        if len(too_late) == handler.waiting.size:
+            handler.last_deadline = max(incoming.deadline for incoming in too_late)
+            handler.queued_since = inf
+        for incoming in too_late:
+            self._pass_over(incoming)
+        if chosen is None:
+            return False
+        handler.queued_since = min(handler.queued_since, time.monotonic())
+        handler.waiting.end_turn(chosen.request.origin)
+        self._start_delayed(chosen)
+        return True
+
+    def _pass_over(self, incoming: IncomingRequest) -> None:
+        """Keep a late request queued for half of its remaining time.
+
+        A call that starts now and takes longer than that would not show that the request fits.
+        """
+        if incoming.transfer is not None and not incoming.handler.is_warming_up:
+            self._shed(incoming)  # it holds memory that the uploads of newer requests need
+        elif not incoming.is_passed_over and incoming.queue_timer is not None:
+            loop = self._transport.loop
+            incoming.is_passed_over = True
+            incoming.queue_timer.cancel()
+            limit_s = longest_wait_s(incoming.timeout_s, incoming.rtt_s)
+            left_s = limit_s - incoming.age_s(loop.time())
+            incoming.queue_timer = loop.call_later(left_s / 2, self._reconsider, incoming)
+
+    def _reconsider(self, incoming: IncomingRequest) -> None:
+        incoming.is_passed_over = False
+        if self._is_too_late(incoming):
+            self._shed(incoming)
+        else:
+            self._schedule_shed(incoming)
+
+    def shed_one_late(self, handler: Handler) -> bool:
+        """Make room in a full queue, if it has a request that was passed over and is still late."""
+        incoming = next((each for each in handler.waiting if each.is_passed_over), None)
+        if incoming is None or not self._is_too_late(incoming):
+            return False
+        self._shed(incoming)
+        return True
 
     def _by_priority(self, handler: Handler) -> Iterator[IncomingRequest]:
         """Yield the queued requests that may start, in the order in which they get a slot."""

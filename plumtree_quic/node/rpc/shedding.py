@@ -8,9 +8,9 @@ deadline.
 
 The estimate only orders the queue, because it cannot tell a slow handler from one that has just
 recovered from a stall. Passing a request over needs stronger evidence: even the quickest recent
-call took longer than it has left. It stays queued, and starts if a quicker call ends, as after a
-cold start. Otherwise, it is shed just before its deadline, or sooner if it would be moved, or if
-it holds up an upload or a shutdown. Either way, the caller learns that it never ran.
+call took longer than it has left. It stays queued for a while, and starts if a quicker call ends,
+as after a cold start. Otherwise it is shed, as is any other request just before its deadline.
+Either way, the caller learns that it never ran.
 """
 
 from array import array
@@ -63,22 +63,24 @@ class CallHistory:
 
     durations: deque[float] = attrs.field(factory=lambda: deque(maxlen=SAMPLES))
     successful: "array[float]" = attrs.field(factory=lambda: array("d"))
+    quickest_s: float = inf  # of `successful`
     _canceled_after_s: float = inf
     _canceled_at: float = 0.0
 
     def record_success(self, duration_s: float, concurrency: int) -> None:
         """Note a call that returned in time. Others do not show how long the whole work takes."""
         self.successful.append(duration_s)
+        if duration_s < self.quickest_s:
+            self.quickest_s = duration_s
         # A stall delays the calls in all slots at once. They must not displace the quick ones.
-        if len(self.successful) > SAMPLES + concurrency:
-            del self.successful[0]
+        is_over_limit = len(self.successful) > SAMPLES + concurrency
+        if is_over_limit and self.successful.pop(0) == self.quickest_s:
+            self.quickest_s = min(self.successful)
 
     def is_too_late(self, left_s: float, timeout_s: float) -> bool:
         """Return whether a request has waited so long that the quickest call no longer fits."""
-        if len(self.successful) < MIN_SAMPLES or any(each <= left_s for each in self.successful):
-            return False
         # A caller whose whole timeout is shorter expects a quicker kind of call.
-        return any(each < timeout_s for each in self.successful)
+        return len(self.successful) >= MIN_SAMPLES and left_s < self.quickest_s < timeout_s
 
     def record_cancel(self, after_s: float, now: float) -> None:
         """Note that a caller gave up before its deadline, as it does under `asyncio.timeout`."""

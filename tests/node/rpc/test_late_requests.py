@@ -4,12 +4,14 @@ import asyncio
 import contextlib
 from collections import Counter
 from random import Random
+from unittest import mock
 
 import pytest
 
 from plumtree_quic import PlumtreeError
 from plumtree_quic.messages.link import Feature
 from plumtree_quic.node.rpc.load_balancer import Balancer
+from plumtree_quic.node.rpc.scheduler import Scheduler
 from plumtree_quic.node.rpc.transport import RpcTransport
 from plumtree_quic.testing import cluster, run_in_virtual_time
 
@@ -162,7 +164,7 @@ def test_handlers_that_start_cold_answer_their_queues(cold_s, warm_s):
 def test_request_that_was_passed_over_starts_after_a_later_quick_call():
     async def test(service):
         await service.warm_up(6, 6, 6)
-        outcomes = await asyncio.gather(service.ask_behind(6, 0.1), service.ask(0.1, after_s=8))
+        outcomes = await asyncio.gather(service.ask_behind(6, 0.1), service.ask(0.1, after_s=7))
         assert outcomes == ["answered", "answered"]
 
     run(test)
@@ -177,9 +179,50 @@ def test_request_that_was_passed_over_does_not_make_an_idle_handler_saturated():
         (server,) = service.servers
         await asyncio.sleep(99)
         assert "concurrency" in server.health().reasons[0]
-        await asyncio.sleep(70)
+        await asyncio.sleep(35)
         assert (server.stats()["handlers_waiting"], server.health().reasons) == (1, ())
         assert await outcomes == ["answered", "QueueTimeout"]
+
+    run(test)
+
+
+def test_caller_of_a_late_request_has_time_for_a_fallback():
+    async def test(service):
+        await service.warm_up(6, 6, 6)
+        async with asyncio.timeout(8.5):
+            assert await service.ask_behind(6, 6) == "QueueTimeout"
+
+    run(test)
+
+
+def test_request_that_is_no_longer_late_waits_for_its_whole_timeout():
+    async def test(service):
+        first = [service.ask(6) for _ in range(3)]
+        queued = [service.ask(0.5, after_s=0.1) for _ in range(18)]
+        assert set(await asyncio.gather(*first, *queued)) == {"answered"}
+
+    run(test, concurrency=3)
+
+
+def test_late_requests_are_not_scanned_again_after_every_call():
+    async def test(service):
+        await asyncio.gather(*(service.ask(6) for _ in range(100)))
+
+    check = Scheduler._is_too_late
+    with mock.patch.object(Scheduler, "_is_too_late", autospec=True, side_effect=check) as spy:
+        run(test, concurrency=50)
+    assert spy.call_count <= 3 * 50
+
+
+def test_late_requests_make_room_in_a_full_queue(monkeypatch):
+    monkeypatch.setattr("plumtree_quic.node.rpc.handlers.MAX_WAITING", 2)
+
+    async def test(service):
+        await service.warm_up(6, 6, 6)
+        (server,) = service.servers
+        burst = [service.ask(6, server=server) for _ in range(3)]
+        patient = [service.ask(6, after_s=7, timeout=30, server=server) for _ in range(3)]
+        assert Counter(await asyncio.gather(*burst, *patient)) == {"answered": 4, "QueueTimeout": 2}
 
     run(test)
 
