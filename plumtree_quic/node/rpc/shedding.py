@@ -63,19 +63,24 @@ class CallHistory:
 
     durations: deque[float] = attrs.field(factory=lambda: deque(maxlen=SAMPLES))
     successful: "array[float]" = attrs.field(factory=lambda: array("d"))
-    quickest_s: float = inf  # of `successful`
+    _quickest_s: float | None = None
     _canceled_after_s: float = inf
     _canceled_at: float = 0.0
 
     def record_success(self, duration_s: float, concurrency: int) -> None:
         """Note a call that returned in time. Others do not show how long the whole work takes."""
         self.successful.append(duration_s)
-        if duration_s < self.quickest_s:
-            self.quickest_s = duration_s
+        self._quickest_s = None
         # A stall delays the calls in all slots at once. They must not displace the quick ones.
-        is_over_limit = len(self.successful) > SAMPLES + concurrency
-        if is_over_limit and self.successful.pop(0) == self.quickest_s:
-            self.quickest_s = min(self.successful)
+        if len(self.successful) > SAMPLES + concurrency:
+            del self.successful[0]
+
+    @property
+    def quickest_s(self) -> float:
+        """The minimum of `successful`. Only a handler that has a queue pays for finding it."""
+        if self._quickest_s is None:
+            self._quickest_s = min(self.successful, default=inf)
+        return self._quickest_s
 
     def is_too_late(self, left_s: float, timeout_s: float) -> bool:
         """Return whether a request has waited so long that the quickest call no longer fits."""
