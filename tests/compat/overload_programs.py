@@ -83,8 +83,29 @@ async def fallback_within_the_timeout(caller, server):
     assert sorted(await asyncio.gather(call(), call())) == [b"exact", b"rough"]
 
 
+async def move_to_a_new_member(caller, slow, new):
+    slow.handler("work", lambda _: asyncio.sleep(6, b"slow"), concurrency=8)
+
+    def ask_slow(count):
+        return asyncio.gather(
+            *(caller.request(slow.id, b"", 30, handler="work") for _ in range(count))
+        )
+
+    async def scale_out():
+        await asyncio.sleep(3)
+        new.handler("work", lambda _: asyncio.sleep(0.5, b"new"))
+
+    first = ask_slow(3)
+    await asyncio.sleep(3)
+    backlog = ask_slow(14)
+    await asyncio.sleep(0.05)
+    request = caller.request_any(b"", handler="work", timeout=8)
+    reply, *_ = await asyncio.gather(request, scale_out(), first, backlog)
+    assert reply == b"new"
+
+
 async def main(program):
-    async with cluster(2) as net:
+    async with cluster(program.__code__.co_argcount) as net:
         await program(*net)
 
 

@@ -55,6 +55,7 @@ with Client(".") as client:
         ("0.5.0", "retry_when_busy"),
         ("0.6.0", "cold_start"),
         ("0.7.0", "fallback_within_the_timeout"),
+        ("0.7.0", "move_to_a_new_member"),
     ],
     indirect=["release"],
 )

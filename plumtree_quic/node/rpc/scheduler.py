@@ -204,14 +204,15 @@ class Scheduler:
     def on_recall(self, peer: NodeId, message: Direct) -> None:
         """Reject a request that its caller wants to move, unless it has started.
 
-        A late request stays with a handler that is warming up, whose next call may be quick.
+        One that was passed over stays with a handler that is warming up, whose next call may be
+        quick. The caller asks only once, so any other would be stuck here until its deadline.
         """
         incoming = self._requests.get((peer, message.seq))
         if incoming is None or incoming.queue is None:
             return
         if not self._is_too_late(incoming):
             self._reject(incoming, RejectReason.RECALLED)
-        elif not incoming.handler.is_warming_up:
+        elif not (incoming.is_passed_over and incoming.handler.is_warming_up):
             self._shed(incoming)  # the other member would start it, because it has a free slot
 
     def on_watch(self, peer: NodeId, message: Direct) -> None:
