@@ -5,12 +5,13 @@ can come out of a subscriber or handler, whose exceptions are otherwise containe
 """
 
 import asyncio
+import dis
 import inspect
 import signal
 import threading
 import traceback
 from functools import partial
-from types import CodeType, FrameType
+from types import CodeType, FrameType, TracebackType
 
 _LOOP_FRAMES = ("BaseEventLoop._run_once", "uvloop.loop.Loop.run_forever")
 
@@ -26,16 +27,31 @@ def forward_signal(error: BaseException) -> bool:
     if not _is_from_signal(error, frames):
         return False
     # In a child task, it has stopped the loop already. A second stop would abort the shutdown.
+    if _has_ended_a_task(error.__traceback__):
+        return True
     if (future := _find_future(error, frames)) is not None:
         return isinstance(future, asyncio.Task)  # any other future has it from an executor
-    # A TaskGroup does not keep its child, but the traceback then includes the loop's own frames.
-    if not any(frame.f_code.co_qualname in _LOOP_FRAMES for frame in frames):
-        asyncio.get_running_loop().call_soon(_raise, error)
+    asyncio.get_running_loop().call_soon(_raise, error)
     return True
 
 
 def _raise(error: BaseException) -> None:
     raise error
+
+
+def _has_ended_a_task(entry: TracebackType | None) -> bool:
+    """Return whether a traceback shows that its exception comes from a task, which may be gone."""
+    while entry is not None and entry.tb_next is not None:
+        code = entry.tb_frame.f_code
+        if code.co_qualname in _LOOP_FRAMES:  # `gather` and TaskGroup keep the whole traceback
+            return True
+        # A coroutine runs another by `await`. If it seems to call one, it called `Task.result`.
+        shared_flags = code.co_flags & entry.tb_next.tb_frame.f_code.co_flags
+        is_call = "CALL" in dis.opname[code.co_code[entry.tb_lasti]]
+        if is_call and shared_flags & inspect.CO_COROUTINE:
+            return True
+        entry = entry.tb_next
+    return False
 
 
 def _find_future(error: BaseException, frames: list[FrameType]) -> object:
@@ -58,20 +74,23 @@ def _is_from_signal(error: BaseException, frames: list[FrameType]) -> bool:
 
 
 def _is_signal_handler(frame: FrameType, frames: list[FrameType]) -> bool:
-    """Recognize a handler by two of three signs, because each can be missing or misleading.
+    """Recognize a handler by its arguments, which include the frame that it has interrupted.
 
-    It can uninstall itself, overwrite or delete an argument, or be called as a plain function.
+    That it is installed proves little: it can uninstall itself, or be called as a plain function.
     """
     is_installed = any(frame.f_code is _code_of(signal.getsignal(each)) for each in signal.Signals)
     names, varargs, _, variables = inspect.getargvalues(frame)
-    if any(name not in variables for name in (*names, varargs) if name):  # `del signum, frame`
-        return is_installed
-    arguments = [variables[name] for name in names]
-    if varargs and type(variables[varargs]) is tuple:
+    arguments = [variables.get(name) for name in names]
+    if varargs and type(variables.get(varargs)) is tuple:
         arguments += variables[varargs]
-    has_frame = any(type(each) is FrameType and each in frames for each in arguments)
-    has_signum = any(type(each) is int and 0 < each < signal.NSIG for each in arguments)
-    return is_installed + has_frame + has_signum >= 2
+    if any(type(each) is FrameType and each in frames for each in arguments):
+        has_signum = any(type(each) is int and 0 < each < signal.NSIG for each in arguments)
+        return is_installed or has_signum
+    # It may have overwritten or deleted that argument, which is never the first.
+    return is_installed and any(
+        each.opname in ("STORE_FAST", "DELETE_FAST") and each.argval in (*names[1:], varargs)
+        for each in dis.get_instructions(frame.f_code)
+    )
 
 
 def _code_of(handler: object) -> CodeType | None:

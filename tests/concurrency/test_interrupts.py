@@ -140,7 +140,34 @@ async def in_an_anyio_group():
         await interrupt()
 
 
-@pytest.mark.parametrize("fault", [in_a_child_task, under_wait_for, in_an_anyio_group])
+async def in_an_awaited_task():
+    await asyncio.create_task(interrupt())
+
+
+async def under_gather():
+    await asyncio.gather(interrupt(), asyncio.sleep(0))
+
+
+async def under_shield():
+    await asyncio.shield(interrupt())
+
+
+async def in_a_task_that_is_gone():
+    done, _ = await asyncio.wait([asyncio.create_task(interrupt())])
+    done.pop().result()
+
+
+NESTED = [
+    in_a_child_task,
+    in_an_awaited_task,
+    in_a_task_that_is_gone,
+    under_gather,
+    under_shield,
+    under_wait_for,
+]
+
+
+@pytest.mark.parametrize("fault", [*NESTED, in_an_anyio_group])
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 def test_nested_signal_stops_the_loop_exactly_once(pki, fault, run):
     log = []
@@ -169,13 +196,29 @@ async def call_the_handler():
     exit_now(SIGNAL, None)
 
 
+async def exit_through_a_function_that_is_also_the_handler():
+    def die(code, _frame=None):
+        code = code or 1
+        sys.exit(code)
+
+    signal.signal(SIGNAL, die)
+    die(SIGNAL.value)
+
+
 async def hit_an_alarm():
     signal.signal(SIGNAL, time_out)
     await interrupt()
 
 
 @pytest.mark.parametrize(
-    "fault", [call_the_handler, hit_an_alarm, read_from_a_thread_pool, await_a_failed_future]
+    "fault",
+    [
+        call_the_handler,
+        exit_through_a_function_that_is_also_the_handler,
+        hit_an_alarm,
+        read_from_a_thread_pool,
+        await_a_failed_future,
+    ],
 )
 def test_other_exceptions_remain_failures(pki, fault):
     log = []
@@ -219,7 +262,7 @@ def run_and_resume(main):
         loop.run_until_complete(task)
 
 
-@pytest.mark.parametrize("fault", [interrupt, in_a_child_task, under_wait_for])
+@pytest.mark.parametrize("fault", [interrupt, *NESTED])
 def test_subscriber_goes_on_if_the_program_resumes(pki, fault):
     log = []
     run_and_resume(deliver(pki, log, fault))
