@@ -159,9 +159,9 @@ def _failure_from_error(check: str, error: Exception) -> Finding:
 
 
 def _bind_failure(
-    check: str, error: LinkError, protocol: str, port: int, own_pids: list[int]
+    check: str, error: LinkError, protocol: str, port: int | None, own_pids: list[int]
 ) -> Finding:
-    """Report a bind error, unless this node is already running and holds the port itself."""
+    """Report a bind error, unless this node is already running and holds `port` itself."""
     if not (own_pids and is_address_in_use(error)):
         return _failure_from_error(check, error)
     if any(port in system.listening_ports(pid, protocol) for pid in own_pids):
@@ -543,6 +543,7 @@ async def _check_http(settings: Settings, own_pids: list[int]) -> list[Finding]:
         return []  # `_check_optional_packages` reports the missing package
     node = settings.node
     findings = []
+    busy_port = None
     with contextlib.ExitStack() as stack:
         for setting_name, listen in (("http", node.http), ("http_probes", node.http_probes)):
             if listen is None:
@@ -555,8 +556,11 @@ async def _check_http(settings: Settings, own_pids: list[int]) -> list[Finding]:
                 )
                 stack.callback(server.close)
             except LinkError as error:
-                pids = [] if node.http == node.http_probes else own_pids  # only one can have it
-                findings.append(_bind_failure(setting_name, error, "tcp", address[1], pids))
+                # The running node's port can serve one of the two, but would hide their conflict.
+                pids = [] if node.http == node.http_probes else own_pids
+                port = None if address[1] == busy_port else address[1]
+                busy_port = address[1]
+                findings.append(_bind_failure(setting_name, error, "tcp", port, pids))
             except PlumtreeError as error:
                 findings.append(_failure_from_error(setting_name, error))
             else:

@@ -514,11 +514,13 @@ async def test_forwarded_port_passes_only_for_the_running_instance(capsys, insta
     assert [verdict for verdict, _ in findings["port"]] == [expected]
 
 
-async def test_own_port_cannot_serve_both_page_and_probes(capsys):
+@pytest.mark.linux
+@pytest.mark.parametrize(("host", "expected"), [(SPARE_HOST, "failure"), ("0.0.0.0", "warning")])
+async def test_own_port_cannot_serve_both_page_and_probes(capsys, host, expected):
     async with own_node_running() as listen:
-        flags = ("--http", listen, "--http-probes", listen)
+        flags = ("--http", listen, "--http-probes", listen.replace(SPARE_HOST, host))
         findings = await asyncio.to_thread(run_check, capsys, *flags)
-    assert [verdict for verdict, _ in findings["http_probes"]] == ["failure"]
+    assert [verdict for verdict, _ in findings["http_probes"]] == [expected]
 
 
 @pytest.mark.parametrize(
