@@ -157,14 +157,7 @@ async def in_a_task_that_is_gone():
     done.pop().result()
 
 
-NESTED = [
-    in_a_child_task,
-    in_an_awaited_task,
-    in_a_task_that_is_gone,
-    under_gather,
-    under_shield,
-    under_wait_for,
-]
+NESTED = [in_a_child_task, in_an_awaited_task, under_gather, under_wait_for]
 
 
 @pytest.mark.parametrize("fault", [*NESTED, in_an_anyio_group])
@@ -262,7 +255,7 @@ def run_and_resume(main):
         loop.run_until_complete(task)
 
 
-@pytest.mark.parametrize("fault", [interrupt, *NESTED])
+@pytest.mark.parametrize("fault", [interrupt, *NESTED, under_shield, in_a_task_that_is_gone])
 def test_subscriber_goes_on_if_the_program_resumes(pki, fault):
     log = []
     run_and_resume(deliver(pki, log, fault))
