@@ -4,10 +4,10 @@ Python runs a signal handler on top of whichever code the main thread is executi
 can come out of a subscriber or handler, whose exceptions are otherwise contained.
 """
 
-import asyncio
 import dis
 import inspect
 import signal
+import sys
 import threading
 import traceback
 from functools import partial
@@ -23,15 +23,18 @@ def forward_signal(error: BaseException) -> bool:
     """
     if isinstance(error, BaseExceptionGroup):  # anyio's task groups wrap every exception
         return any(map(forward_signal, error.exceptions))
+    asyncio = sys.modules.get("asyncio")  # a blocking client loads this module, but not asyncio
+    if asyncio is None or (loop := asyncio._get_running_loop()) is None:
+        return False
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     if not _is_from_signal(error, frames):
         return False
     # In a child task, it has stopped the loop already. A second stop would abort the shutdown.
     if _has_ended_a_task(error.__traceback__):
         return True
-    if (future := _find_future(error, frames)) is not None:
+    if (future := _find_future(error, frames, asyncio.Future)) is not None:
         return isinstance(future, asyncio.Task)  # any other future has it from an executor
-    asyncio.get_running_loop().call_soon(_raise, error)
+    loop.call_soon(_raise, error)
     return True
 
 
@@ -54,11 +57,11 @@ def _has_ended_a_task(entry: TracebackType | None) -> bool:
     return False
 
 
-def _find_future(error: BaseException, frames: list[FrameType]) -> object:
+def _find_future(error: BaseException, frames: list[FrameType], future_type: type) -> object:
     """Return the future from which the call got `error`, or None."""
     for value in [value for frame in frames for value in frame.f_locals.values()]:
         # `isinstance` would evaluate lazy proxies, and `exception()` would silence other errors.
-        if issubclass(type(value), asyncio.Future) and value._exception is error:
+        if issubclass(type(value), future_type) and value._exception is error:
             return value
     return None
 

@@ -20,6 +20,7 @@ from contextvars import Context, ContextVar
 from types import CoroutineType
 from typing import Any, TypeGuard
 
+from plumtree_quic.concurrency.interrupts import forward_signal
 from plumtree_quic.errors import ConfigError, quote
 
 logger = logging.getLogger("plumtree_quic")
@@ -69,9 +70,6 @@ def check_signal(error: BaseException) -> BaseException:
     """Return what a user function raised, or `InterruptedBySignal` if it stops the program."""
     if not isinstance(error, SystemExit | KeyboardInterrupt | BaseExceptionGroup):
         return error
-    # Imported here, because a blocking client loads this module without needing asyncio.
-    from plumtree_quic.concurrency.interrupts import forward_signal
-
     return InterruptedBySignal() if forward_signal(error) else error
 
 
