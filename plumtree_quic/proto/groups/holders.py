@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.groups.backlog import Backlog, Declined, Entry
-from plumtree_quic.proto.groups.members import IsKept
+from plumtree_quic.proto.groups.members import Arrivals, IsKept
 from plumtree_quic.proto.groups.peer import Peer
 from plumtree_quic.proto.groups.sets import SeqSets, size_of
 
@@ -83,6 +83,22 @@ def count_lost_hidden(backlog: Backlog, failed: Peer, peers: Sequence[Peer]) -> 
             for held in failed.held(stream, *unheld):
                 count += size_of(lost.missing(*held))
                 lost.add(*held)
+    return count
+
+
+def count_lost_stranded(
+    backlog: Backlog, failed: Peer, peers: Sequence[Peer], arrivals: Arrivals
+) -> int:
+    """Count the messages that a failed replica could not forward, and that no other one has."""
+    remaining: SeqSets[Process] = SeqSets()
+    for peer in peers:
+        remaining.merge(peer.latest.stranded if peer.latest else ())
+    count = 0
+    for stream, ranges in failed.latest.stranded if failed.latest else ():
+        for first, last in _unheld(stream, list(ranges), peers):
+            remaining.add(stream, arrivals.ranges_in_transit(stream, last))
+            lacking = backlog.streams[stream].received.missing(first, last)
+            count += size_of(remaining.missing(stream, lacking))
     return count
 
 

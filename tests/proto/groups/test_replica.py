@@ -364,14 +364,18 @@ REPORT = Report(
     dropped=ROWS,
     barriers=((STREAM, 4),),
     stop_rank=2,
+    stranded=ROWS,
 )
 
 
-def test_report_round_trips():
-    assert read_report(pack_report(REPORT)) == REPORT
+@pytest.mark.parametrize("stop_rank", [0, 2])
+@pytest.mark.parametrize("stranded", [(), ROWS])
+def test_report_round_trips(stop_rank, stranded):
+    report = attrs.evolve(REPORT, stop_rank=stop_rank, stranded=stranded)
+    assert read_report(pack_report(report)) == report
 
 
-@pytest.mark.parametrize("field_count", range(13, 20))
+@pytest.mark.parametrize("field_count", range(13, 22))
 def test_extended_report_with_missing_fields_is_rejected(field_count):
     with pytest.raises(WireError):
         read_report(msgpack.packb(msgpack.unpackb(pack_report(REPORT))[:field_count]))

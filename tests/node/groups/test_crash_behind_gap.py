@@ -1,0 +1,125 @@
+"""A ready replica takes over or reports the jobs that had not reached a crashed one's backlog."""
+
+import asyncio
+
+import pytest
+
+from plumtree_quic import wire
+from plumtree_quic.testing import cluster
+from tests.node.groups.test_durable_joins import drop_later_chunks, private  # noqa: F401
+from tests.node.groups.test_gaps import LARGE, TOPICS, open_gap
+from tests.rigs.durable import KEYS, Shop
+from tests.rigs.private import drop_keys, filter_frames, virtual
+
+pytestmark = pytest.mark.slow
+
+
+def drop_second_message(node):
+    """Keep the second message of each stream from `node`. Return a function that undoes this."""
+
+    def accept(_, frame):
+        bundle = getattr(frame, "bundle", None)
+        return bundle is None or (bundle.first, wire.topics_of(bundle)[0]) != (2, "orders")
+
+    return filter_frames(node, accept)
+
+
+async def hold_back_jobs(net, shop, replicas, cause):
+    """Publish job 0, which runs, job 1, which `replicas` cannot get, and jobs that wait for it."""
+    await shop.publish(1, topic="orders", interval_s=1)
+    drop = {"key": drop_keys, "chunks": drop_later_chunks, "message": drop_second_message}[cause]
+    restores = [drop(each.node) for each in replicas]
+    if cause == "chunks":
+        restores.append(drop(net[0]))  # or a new replica could fetch them there
+    topic = "pay.new" if cause == "key" else "orders"
+    await shop.publish(1, topic=topic, padding=200_000 * (cause == "chunks"), interval_s=0.5)
+    await shop.publish(2 * KEYS, topic="orders")
+    return restores
+
+
+@pytest.mark.parametrize(
+    ("cause", "durable"), [("key", False), ("chunks", False), ("message", False), ("chunks", True)]
+)
+@virtual
+async def test_jobs_behind_a_gap_survive_a_crash(cause, durable, private):  # noqa: F811
+    async with cluster(1, config=LARGE, policy=private) as net:
+        shop = Shop(net, TOPICS, durable=durable)
+        web = await shop.open(store=None)
+        (old,) = await shop.add(1)
+        await hold_back_jobs(net, shop, [old], cause)
+        net.crash(web)
+        await asyncio.sleep(15)
+        await asyncio.wait_for(shop.add(1), 10)
+        shop.crash(old)
+        await asyncio.sleep(60)
+        assert (shop.missing, shop.repeats, shop.is_ordered) == ([1], 0, True)
+
+
+@pytest.mark.parametrize("cause", ["key", "chunks", "message"])
+@pytest.mark.parametrize("old_count", [1, 2])
+@virtual
+async def test_copies_keep_their_order_on_every_replica(cause, old_count, private):  # noqa: F811
+    async with cluster(1, config=LARGE, policy=private) as net:
+        shop = Shop(net, TOPICS, durable=False)
+        await shop.open(store=None)
+        restores = await hold_back_jobs(net, shop, await shop.add(old_count), cause)
+        await asyncio.sleep(2)
+        (new,) = await asyncio.wait_for(shop.add(1), 10)
+        await asyncio.sleep(3)
+        if cause != "chunks":  # which the new replica fetches from the publisher
+            assert (shop.calls, new.group.stats().backlog) == ([0], 2 * KEYS)
+        for restore in restores:
+            restore()
+        await asyncio.sleep(20)
+        assert (shop.missing, shop.repeats, shop.is_ordered, +shop.losses) == ([], 0, True, {})
+
+
+@virtual
+async def test_leaving_replica_waits_for_the_gap_before_its_copies(private):  # noqa: F811
+    async with cluster(1, config=LARGE, policy=private) as net:
+        shop = Shop(net, TOPICS, durable=False)
+        await shop.open(store=None)
+        (old,) = await shop.add(1)
+        (restore,) = await hold_back_jobs(net, shop, [old], "message")
+        await asyncio.sleep(2)
+        await shop.add(1)
+        stopping = asyncio.create_task(shop.stop(old))
+        await asyncio.sleep(1)
+        restore()
+        await stopping
+        await asyncio.sleep(20)
+        assert (shop.missing, shop.repeats, shop.is_ordered, +shop.losses) == ([], 0, True, {})
+
+
+@pytest.mark.parametrize("order", ["fifo", "unordered"])
+@virtual
+async def test_job_that_awaited_its_key_in_a_crash_is_reported(order, private):  # noqa: F811
+    async with cluster(1, policy=private) as net:
+        shop = Shop(net, TOPICS, durable=False, order=order)
+        await shop.open(store=None)
+        (old,) = await shop.add(1)
+        await open_gap(shop, old, "key")
+        await shop.publish(2, topic="pay.new", interval_s=0.5)
+        await shop.add(1)
+        shop.crash(old)
+        await asyncio.sleep(60)
+        assert (shop.missing, +shop.losses) == ([0, 1, 2], {"group_dropped_declined": 3})
+
+
+@pytest.mark.parametrize("is_key_late_on_both", [False, True])
+@virtual
+async def test_job_that_another_replica_has_is_not_reported(is_key_late_on_both, private):  # noqa: F811
+    async with cluster(1, policy=private) as net:
+        shop = Shop(net, TOPICS, durable=False)
+        await shop.open(store=None)
+        doomed, other = await shop.add(2)
+        restore = drop_keys(other.node)
+        await open_gap(shop, doomed, "key")
+        await shop.add(1)
+        if not is_key_late_on_both:
+            restore()
+        shop.crash(doomed)
+        await asyncio.sleep(15)
+        restore()
+        await asyncio.sleep(45)
+        assert (shop.missing, shop.losses["group_dropped_declined"]) == ([], 0)
