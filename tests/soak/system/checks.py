@@ -24,7 +24,8 @@
    nearly full and that nothing was sent (declared.py).
 9. After a graceful stop of all nodes, they can start in any order and number. No declared job that
    its publisher had recorded as finished runs again or is listed as failed, no pending job is lost,
-   and no loss alarm or security warning is false (finished.py).
+   and no loss alarm or security warning is false (finished.py). A named keeper, and a node that
+   starts before those with stores, have exemptions.
 
 Secrecy has no exemptions.
 """

@@ -3,7 +3,7 @@
 An exemption is a function that is registered for one kind of finding. It yields the `Event`s that
 excuse the finding: a fault or a routine operation, the nodes that it touched and its period. For a
 loss, it also yields the reasons of `Delegate.on_loss` that must account for it, or none if the
-loss can go unnoticed.
+loss can go unnoticed. "Manual:" names the section that describes the behavior.
 """
 
 from collections import defaultdict
@@ -14,7 +14,7 @@ import attrs
 
 from tests.soak.system import events, keepers
 from tests.soak.system.history import ALWAYS, GROUP, SPREAD_S, WITNESS, Event
-from tests.soak.system.plan import INSTANCES, LARGE_BYTES
+from tests.soak.system.plan import ARCHIVE, INSTANCES, LARGE_BYTES
 from tests.soak.system.sites import HUB, has_path
 
 # The figures of the manual.
@@ -495,6 +495,37 @@ def delivered_before_a_crash(history, process, sent, reason):
                 yield events.crash_of(earlier)
 
 
+@excuses("old message")
+def started_before_a_store(history, process, sent, at):
+    """After a restart of all nodes, one without a store takes what a later one offers for new.
+
+    Manual: delivery.md#fifo-order for the gap, and failure-modes.md#loss-reports for the count.
+    """
+    restarts = [each for each in history.cluster_restarts if each.stopped_at < process.started_at]
+    if history.plan.has_store(process.name) or not restarts:
+        return
+    if sent.began_at < restarts[-1].stopped_at:
+        for each in history.processes:
+            if history.plan.has_store(each.name) and process.started_at < each.ready_at < at:
+                yield Event("late store", [each.name], process.started_at, each.ready_at)
+
+
+@excuses("second copy")
+def expired_on_the_named_keeper(history, sent, at):
+    """The named keeper lost its copy of a declared job, and could not ask the publisher.
+
+    Manual: failure-modes.md#undeclared-work.
+    """
+    expires_at = sent.began_at + history.plan.work_retention_s(ARCHIVE)
+    ends = [call.ended_at for call in history.calls_of(GROUP, sent) if history.is_final(call)]
+    known_at = keepers.handed_over_at(history, ARCHIVE, min(ends, default=inf), keepers.MEETING_S)
+    if sent.is_job and expires_at <= min(at, known_at):
+        name = sent.publisher.name
+        for began_at, ended_at in keepers.downtimes_of(history, name):
+            if began_at < at and max(expires_at, at - keepers.REPORT_DELAY_S) < ended_at:
+                yield Event("expiry", [ARCHIVE, name], began_at, ended_at)
+
+
 @excuses("rejection")
 def signer_is_revoked(history, process, at):
     """Nodes reject what a revoked identity has signed, and it is disconnected from them."""
@@ -559,6 +590,21 @@ def no_keeper_knew_the_result(history, first, second):
             yield attrs.evolve(blackout, kind=kind, names=[*blackout.names, *names])
 
 
+@excuses("recorded repeat")
+def named_keeper_missed_the_result(history, first, second):
+    """It was away when the job finished, and offered it before the publisher had returned.
+
+    Manual: failure-modes.md#replicas-that-start-before-the-publisher.
+    """
+    name = first.sent.publisher.name
+    is_publisher_late = keepers.is_away(history, name, second.process.started_at, second.started_at)
+    for blackout in events.blackouts_of(history) if "keeper" in history.plan else ():
+        is_between = first.ended_at < blackout.ended_at and blackout.began_at < second.started_at
+        has_missed_it = keepers.may_have_missed(history, ARCHIVE, first, blackout)
+        if is_between and has_missed_it and is_publisher_late:
+            yield attrs.evolve(blackout, kind="no keeper", names=[ARCHIVE, name])
+
+
 @excuses("duplicate")
 def restart_window(history, first, second):
     """A new process gets again what its predecessor had only just received, or not acknowledged."""
@@ -607,6 +653,30 @@ def stopped_before_catching_up(history, first, second):
         for fault in faults:
             if fault.kind != "crash" and fault.began_at < first.ended_at + REPEATED_AFTER_CRASH_S:
                 yield fault
+
+
+@excuses("duplicate")
+def ended_while_behind(history, first, second):
+    """A slow node ended before an earlier message had arrived, so the next process starts there.
+
+    Without a checkpoint, it can get any message again. Manual: failure-modes.md#restarts.
+    """
+    for process in _between(history, first, second):
+        has_faults = any(_faults_at_end(history, process))
+        has_checkpoint = not (has_faults or history.plan.has_store(process.name))
+        awaited = _predecessors(history, first.sent) if has_checkpoint else history.sent
+        due_by = process.served_until - REPEATED_AFTER_STOP_S
+        for slowdown in events.slowdowns_of(history, [process]):
+            if slowdown.overlaps(process.served_until, process.served_until) and any(
+                slowdown.began_at <= sent.accepted_at < due_by
+                and process.identity in history.audiences.get(sent.id, [process.identity])
+                and not any(
+                    each.arrivals.get(sent.number, inf) < process.served_until
+                    for each in history.processes_of(process.name)
+                )
+                for sent in awaited
+            ):
+                yield slowdown
 
 
 @excuses("duplicate")
@@ -933,11 +1003,18 @@ def policy_still_denies(history, sample, reason):
 
 @excuses("health")
 def key_is_lost(history, sample, reason):
-    """A keeper retains, or a reader still waits for, a message whose key nobody can give it."""
+    """A keeper retains, or a reader still waits for, a message whose key nobody can give it.
+
+    A durable subscription waits until the message expires.
+    Manual: monitoring.md#plumtreecannotdecrypt.
+    """
     process = sample.process
+    is_durable = "acks" in history.plan and process.role == "reader"
     for sent in history.sent + history.unnumbered:
         audience = history.audiences.get(sent.id)
         waits_until = max(sent.began_at, process.started_at) + history.plan.cache_ttl_s + SPREAD_S
+        if is_durable:
+            waits_until = max(waits_until, sent.began_at + history.plan.store_retention_s)
         is_awaited = f"the key of '{sent.topic}'" in reason and sample.at < waits_until
         is_kept = process.name in keepers.keepers_of(history, sent) and f"group '{GROUP}'" in reason
         if audience is None or not (is_awaited or is_kept):
@@ -1042,6 +1119,18 @@ def publisher_or_replica_failed(history, confirmation):
             yield crash
     if sent.publisher.stopping_at < last:
         yield events.end_of(sent.publisher)
+
+
+@excuses("confirmation")
+def job_failed_first(history, confirmation):
+    """The group had given up on the job when its publisher asked.
+
+    Manual: api.md#receiptaccepted_by.
+    """
+    sent = confirmation.sent
+    for call in history.failed_calls(sent) if confirmation.is_dropped else ():
+        if call.ended_at < sent.accepted_at + confirmation.timeout_s:
+            yield Event("failing call", [call.process.name], call.started_at, call.ended_at)
 
 
 # --- a change to a map is lost --------------------------------------------------------------------

@@ -1,13 +1,14 @@
 """Rule 9: a graceful restart of the whole cluster repeats no finished job, and reports nothing.
 
-These checks have no exemptions.
+The only exemptions are for the named keeper, whose copies are undeclared.
 """
 
 from math import inf
 
 from tests.soak.system import losses
-from tests.soak.system.exemptions import Finding
+from tests.soak.system.exemptions import Finding, first_use
 from tests.soak.system.history import GROUP
+from tests.soak.system.plan import ARCHIVE
 
 
 def check_finished(history):
@@ -16,9 +17,12 @@ def check_finished(history):
     for restart in reversed(history.cluster_restarts):
         recorded_at |= dict.fromkeys(restart.finished, restart.stopped_at)
     for sent, at in recorded_at.items():
-        for call in history.calls_of(GROUP, sent):
+        calls = history.calls_of(GROUP, sent)
+        first = next(filter(history.is_final, calls), None)
+        for call in calls:
             if call.started_at > at:
-                yield Finding("finished jobs stay finished", f"{sent} ran again as {call}")
+                use = first and first_use("recorded repeat", history, first, call)
+                yield Finding("finished jobs stay finished", f"{sent} ran again as {call}", use)
     for listing in history.listings:
         for sent in listing.jobs:
             if listing.at > recorded_at.get(sent, inf):
@@ -43,7 +47,16 @@ def check_alarms(history):
             is_about_jobs = reason.startswith(losses.JOB_PREFIXES)
             if is_about_jobs or not process.has_other_consumers:
                 text = f"{process.name} reports {count} {reason} at {at:.3f}"
-                yield Finding("no alarm without a loss", text)
+                is_copy = (process.name, reason) == (ARCHIVE, "kept_expired")
+                use = _use_for_copies(history, at, count) if is_copy else None
+                yield Finding("no alarm without a loss", text, use)
+
+
+def _use_for_copies(history, at, count):
+    found = list(
+        filter(None, (first_use("second copy", history, each, at) for each in history.sent))
+    )
+    return found[0] if len(found) >= count else None
 
 
 def check_security_warnings(history):

@@ -233,12 +233,14 @@ class Confirmation:
 
     Attributes:
         was_held: whether a replica had held the message when the call returned.
+        is_dropped: whether the error says that a replica has dropped it.
     """
 
     sent: Sent
     timeout_s: float
     outcome: str
     was_held: bool
+    is_dropped: bool = False
 
 
 @attrs.define(eq=False)

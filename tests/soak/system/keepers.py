@@ -69,11 +69,16 @@ def absences_of(history, name):
         yield from ((first, last) for first, last in later if adoption.began_at < last)
 
 
-def _own_absences(history, name):
+def downtimes_of(history, name):
+    """Yield the periods from each stop or crash of a keeper until it was ready again."""
     processes = history.processes_of(name)
     for old, new in zip(processes, [*processes[1:], None], strict=True):
         if (stopped_at := min(old.stopping_at, old.crashed_at)) < inf:
             yield stopped_at, new.ready_at if new else inf
+
+
+def _own_absences(history, name):
+    yield from downtimes_of(history, name)
     yield from partitions_of(history, name)
 
 

@@ -7,6 +7,7 @@ says that this loss can go unnoticed. For a durable group, the message's keepers
 
 import itertools
 from collections import defaultdict
+from functools import partial
 from math import inf
 
 from tests.soak.system import keepers
@@ -90,7 +91,11 @@ def reportable(history, process, at, reason, counted):
     """Yield each message that a process may report for this reason, with the exemption."""
     receivers = [each for each in history.processes if each.name == process.name]
     is_about_jobs = reason.startswith(JOB_PREFIXES)
-    for sent in history.sent if is_about_jobs else history.sent + history.unnumbered:
+    messages = history.sent
+    if not is_about_jobs:
+        # A message that arrives after all can account only for the reports before then.
+        messages = sorted(messages + history.unnumbered, key=partial(_arrived_at, receivers))
+    for sent in messages:
         if sent.began_at > at or sent in counted or sent.refused_at < inf:
             continue
         if is_about_jobs:
@@ -108,13 +113,18 @@ def reportable(history, process, at, reason, counted):
             use = first_use("resent", history, process, sent, reason)
         else:
             use = _use_for_gap(history, receivers, sent)
+        if reason in ("order_gaps", "sealed_unreadable"):
+            use = use or first_use("old message", history, process, sent, at)
         if use is not None:
             yield sent, use
 
 
+def _arrived_at(receivers, sent):
+    return min(each.arrivals.get(sent.number, inf) for each in receivers)
+
+
 def _has_arrived(receivers, sent, reported_at):
-    counted_at = reported_at - keepers.REPORT_DELAY_S
-    return any(each.arrivals.get(sent.number, inf) < counted_at for each in receivers)
+    return _arrived_at(receivers, sent) < reported_at - keepers.REPORT_DELAY_S
 
 
 def _use_for_gap(history, receivers, sent):
@@ -171,7 +181,11 @@ def check_gaps(history):
                 if sent.publisher.name == gap.origin.name and sent.refused_at == inf
                 if sent.id is None or _is_in(gap, sent)
             )
-            found = (_use_for_gap(history, receivers, sent) for sent in candidates)
+            found = (
+                _use_for_gap(history, receivers, sent)
+                or first_use("old message", history, process, sent, process.ended_at)
+                for sent in candidates
+            )
             use = next(filter(None, found), None)
             yield Finding("reports are true", f"{process.name} gets {gap}", use)
 

@@ -30,6 +30,7 @@ from plumtree_quic import (
     wire,
 )
 from plumtree_quic.node.rpc.routing import Router
+from plumtree_quic.proto.keepers.kept_group import DROPPED
 from tests.rigs import inside
 from tests.soak.system.history import ALWAYS, EVICTION, GROUP, Call, Confirmation, Request, Sent
 from tests.soak.system.pauses import owned_by
@@ -142,12 +143,15 @@ class Workload:
         timeout_s = self._receipt_rng.choice((2.0, 10.0, 10.0))
         replicas = self._receipt_rng.choice((None, REPLICAS))
         outcome = "ok"
+        is_dropped = False
         try:
             await receipt.accepted_by(GROUP, timeout_s, replicas=replicas)
         except (NotCovered, NodeClosed) as error:
             outcome = type(error).__name__
+            is_dropped = DROPPED in str(error)
         was_held = any(sent.id in each.held for each in self._history.processes_of(GROUP))
-        self._history.confirmations.append(Confirmation(sent, timeout_s, outcome, was_held))
+        confirmation = Confirmation(sent, timeout_s, outcome, was_held, is_dropped)
+        self._history.confirmations.append(confirmation)
         self._history.counts[f"accepted_by {outcome}"] += 1
 
     def _watch_backlog(self, process, node):

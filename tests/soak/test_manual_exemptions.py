@@ -1,0 +1,163 @@
+"""An exemption for behavior that the manual describes applies only in that situation."""
+
+from math import inf
+
+import pytest
+
+from plumtree_quic import Gap
+from tests.soak.system.history import ClusterRestart, Confirmation, HealthSample
+from tests.soak.test_checks import Story, violated_by_restart
+
+
+def restart_everything(story, **back_at):
+    """Stop all nodes at 10 s, and start the given ones again."""
+    story.history.cluster_restarts.append(ClusterRestart(9.0, 11.0))
+    for key, at in back_at.items():
+        name = key.replace("_", "-")
+        story.processes[name] = story.end(name, 10.0, is_graceful=True, back_at=at)
+
+
+@pytest.mark.parametrize("report", ["Gap", "order_gaps", "sealed_unreadable"])
+@pytest.mark.parametrize(
+    ("features", "store_back_at", "published_at", "is_excused"),
+    [
+        ("fifo keeper", 25.0, 1.0, True),
+        ("fifo keeper", 15.0, 1.0, False),
+        ("fifo keeper", 25.0, 21.0, False),
+        ("fifo keeper stores", 25.0, 1.0, False),
+    ],
+)
+def test_old_message_is_reported_only_by_a_node_that_started_before_a_store(
+    report, features, store_back_at, published_at, is_excused
+):
+    story = Story(features, "reader-1", "archive")
+    restart_everything(story, reader_1=20.0, archive=store_back_at)
+    sent = story.publish(published_at)
+    if report == "Gap":
+        story["reader-1"].gaps.append(Gap(sent.id.origin, 1, 1, 1))
+    else:
+        story["reader-1"].losses.append((50.0, report, 1))
+    assert ("reports are true" not in violated_by_restart(story)) == is_excused
+
+
+def test_late_store_excuses_no_missing_message():
+    story = Story("fifo keeper", "reader-1", "archive")
+    story.publish(1.0)
+    restart_everything(story, reader_1=20.0, archive=25.0)
+    assert story.violated == ["no loss"]
+
+
+@pytest.mark.parametrize(
+    ("report", "publisher_back_at", "finished_at", "is_excused"),
+    [
+        (("archive", 70.0, "kept_expired", 1), 90.0, inf, True),
+        (("archive", 70.0, "kept_expired", 1), 20.0, inf, False),
+        (("archive", 70.0, "kept_expired", 1), 90.0, 3.0, False),
+        (("archive", 70.0, "kept_expired", 2), 90.0, inf, False),
+        (("archive", 30.0, "kept_expired", 1), 90.0, inf, False),
+        (("archive", 70.0, "kept_abandoned", 1), 90.0, inf, False),
+        (("api-2", 70.0, "kept_expired", 1), 90.0, inf, False),
+    ],
+)
+def test_named_keeper_reports_only_pending_jobs_that_expire_without_their_publisher(
+    report, publisher_back_at, finished_at, is_excused
+):
+    story = Story("groups durable declared keeper expiry", "worker#1", "archive")
+    sent = story.publish(1.0)
+    if finished_at < inf:
+        story.call("worker#1", sent, finished_at)
+    restart_everything(story, api_1=publisher_back_at, archive=20.0)
+    reporter, *loss = report
+    story[reporter].losses.append(tuple(loss))
+    assert ("no alarm without a loss" not in violated_by_restart(story)) == is_excused
+
+
+@pytest.mark.parametrize(
+    ("features", "called_at", "publisher_back_at", "is_excused"),
+    [
+        ("keeper", 9.2, 40.0, True),
+        ("keeper", 2.0, 40.0, False),
+        ("keeper", 9.2, 15.0, False),
+        ("", 9.2, 40.0, False),
+    ],
+)
+def test_recorded_job_repeats_only_if_the_named_keeper_missed_its_result(
+    features, called_at, publisher_back_at, is_excused
+):
+    story = Story(f"groups durable declared {features}", "worker#1", "worker#2", "archive")
+    sent = story.publish(1.0)
+    story.call("worker#1", sent, called_at)
+    story.black_out(10.5, 20.0)
+    restart_everything(story, api_1=publisher_back_at, archive=15.0)
+    story.history.cluster_restarts[0].finished = [sent]
+    story.call("worker#2", sent, 21.0)
+    assert ("finished jobs stay finished" not in violated_by_restart(story)) == is_excused
+
+
+@pytest.mark.parametrize(
+    ("slowdown", "missing", "is_graceful", "is_excused"),
+    [
+        (("reader-1", 2.0, 30.0), (3.0, "api-1"), True, True),
+        (("reader-1", 2.0, 30.0), (3.0, "api-2"), False, True),
+        (("reader-1", 2.0, 30.0), (3.0, "api-2"), True, False),
+        (("reader-1", 2.0, 30.0), (5.0, "api-1"), True, False),
+        (("reader-1", 2.0, 30.0), None, False, False),
+        (("reader-1", 2.0, 12.0), (3.0, "api-1"), True, False),
+        (("api-2", 2.0, 30.0), (3.0, "api-1"), True, False),
+    ],
+)
+def test_slow_reader_repeats_only_if_it_ended_before_it_had_caught_up(
+    slowdown, missing, is_graceful, is_excused
+):
+    story = Story("", "reader-1")
+    for at, publisher in sorted(filter(None, [missing, (4.0, "api-1")])):
+        sent = story.publish(at, publisher)
+        if at == 4.0:
+            repeated = sent
+    story["reader-1"].arrivals[repeated.number] = 4.0
+    story.call("reader-1", repeated, 4.0)
+    story.slow_down(*slowdown)
+    story.processes["reader-1"] = story.end("reader-1", 16.0, is_graceful=is_graceful, back_at=20.0)
+    story.call("reader-1", repeated, 21.0)
+    assert ("no duplicates" not in story.violated) == is_excused
+
+
+@pytest.mark.parametrize(
+    ("features", "is_key_lost", "sampled_at", "is_excused"),
+    [
+        ("stores acks", True, 200.0, True),
+        ("stores acks", True, 310.0, False),
+        ("stores acks", False, 200.0, False),
+        ("stores", True, 200.0, False),
+    ],
+)
+def test_durable_reader_is_degraded_only_until_the_message_of_a_lost_key_expires(
+    features, is_key_lost, sampled_at, is_excused
+):
+    story = Story(f"private {features}", "reader-1")
+    sent = story.publish(1.0)
+    story.history.audiences[sent.id] = {"reader-1"}
+    story["api-1"].has_lost_keys = is_key_lost
+    story.end("api-1", 1.5, is_graceful=False, back_at=5.0)
+    reason = "this node keeps failing to get the key of 'orders.eu'"
+    story.history.health.append(HealthSample(story["reader-1"], sampled_at, (reason,)))
+    assert ("health returns" not in story.violated) == is_excused
+
+
+@pytest.mark.parametrize(
+    ("is_buggy", "called_at", "is_dropped", "is_excused"),
+    [
+        (True, 1.0, True, True),
+        (True, 1.0, False, False),
+        (True, 5.0, True, False),
+        (False, 1.0, True, False),
+    ],
+)
+def test_accepted_by_says_that_a_job_was_dropped_only_if_it_has_failed(
+    is_buggy, called_at, is_dropped, is_excused
+):
+    story = Story("groups durable declared receipts", "worker#1")
+    sent = story.publish(1.0, is_buggy=is_buggy)
+    story.call("worker#1", sent, called_at, "failed" if is_buggy else "ok")
+    story.history.confirmations.append(Confirmation(sent, 2.0, "NotCovered", True, is_dropped))
+    assert ("accepted_by succeeds" not in story.violated) == is_excused
