@@ -90,13 +90,16 @@ def count_lost_stranded(
     backlog: Backlog, failed: Peer, peers: Sequence[Peer], arrivals: Arrivals
 ) -> int:
     """Count the messages that a failed replica could not forward, and that no other one has."""
+    if failed.latest is None or not failed.latest.stranded:
+        return 0
     remaining: SeqSets[Process] = SeqSets()
+    for each in arrivals.in_transit():
+        remaining[each.stream].add(each.first, each.last)
     for peer in peers:
         remaining.merge(peer.latest.stranded if peer.latest else ())
     count = 0
-    for stream, ranges in failed.latest.stranded if failed.latest else ():
+    for stream, ranges in failed.latest.stranded:
         for first, last in _unheld(stream, list(ranges), peers):
-            remaining.add(stream, arrivals.ranges_in_transit(stream, last))
             lacking = backlog.streams[stream].received.missing(first, last)
             count += size_of(remaining.missing(stream, lacking))
     return count

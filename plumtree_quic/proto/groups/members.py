@@ -73,6 +73,9 @@ class Arrivals(Protocol):
     def is_missing(self, stream: Process, seq: int) -> bool:
         """Whether this node has yet to see message `seq`, or an earlier one that was announced."""
 
+    def in_transit(self) -> list[InTransit]:
+        """Return the messages that wait for chunks, a key or their turn, even if in vain."""
+
     def ranges_in_transit(self, stream: Process, seq: int) -> Sequence[Range]:
         """Return, in order, the messages up to `seq` that wait for chunks, a key, disk or turn."""
 

@@ -8,6 +8,7 @@ from plumtree_quic import wire
 from plumtree_quic.testing import cluster
 from tests.node.groups.test_durable_joins import drop_later_chunks, private  # noqa: F401
 from tests.node.groups.test_gaps import LARGE, TOPICS, open_gap
+from tests.node.pubsub.test_large import stop_before
 from tests.rigs.durable import KEYS, Shop
 from tests.rigs.private import drop_keys, filter_frames, virtual
 
@@ -123,3 +124,27 @@ async def test_job_that_another_replica_has_is_not_reported(is_key_late_on_both,
         restore()
         await asyncio.sleep(45)
         assert (shop.missing, shop.losses["group_dropped_declined"]) == ([], 0)
+
+
+@virtual
+async def test_copies_wait_for_a_large_message_that_the_survivor_is_receiving_too():
+    async with cluster(1, config=LARGE) as net:
+        shop = Shop(net, TOPICS, durable=False)
+        web = await shop.open(store=None)
+        (old,) = await shop.add(1)
+        await shop.publish(1, topic="orders", interval_s=1)
+        resume = stop_before(web, 3)
+        sending = asyncio.create_task(shop.publish(1, topic="orders", padding=200_000))
+        await asyncio.sleep(0.5)
+        await shop.publish(KEYS, topic="orders")
+        starting = asyncio.create_task(shop.add(1))
+        await asyncio.sleep(2)
+        resume()
+        resume = stop_before(web, 5)
+        await starting
+        shop.crash(old)
+        await asyncio.sleep(15)
+        resume()
+        await sending
+        await asyncio.sleep(15)
+        assert (shop.missing, shop.repeats, shop.is_ordered, +shop.losses) == ([], 0, True, {})
