@@ -11,6 +11,7 @@ from plumtree_quic import wire
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.groups import ForwardedBundle
 from plumtree_quic.proto.groups.backlog import Declined, Entry, Parcel
+from plumtree_quic.proto.groups.members import InTransit
 from plumtree_quic.proto.groups.replica import Replica
 
 # In a durable group, the second publisher is a keeper.
@@ -135,6 +136,12 @@ class Host:
     def ranges_in_transit(self, stream, seq):
         held = (each for each in self.held_back.values() if each.stream == stream)
         return sorted((each.first, min(each.last, seq)) for each in held if each.first <= seq)
+
+    def in_transit(self):
+        return [
+            InTransit(each.stream, each.first, each.last, each.entries)
+            for each in self.held_back.values()
+        ]
 
     def incomplete(self):
         return []

@@ -40,7 +40,6 @@ class Feed(OrderedSubscription):
 
     Attributes:
         held_back: the parcels that wait for earlier ones.
-        shared: those of them that `share` has passed on.
     """
 
     _feeds_group = True
@@ -92,13 +91,17 @@ class Feed(OrderedSubscription):
         # The chunks of incomplete messages, by stream and first sequence number.
         self._chunks: dict[tuple[Process, int], dict[int, StoredBundle]] = {}
         self.held_back: set[Parcel] = set()
-        self.shared: set[Parcel] = set()
 
     def in_transit(self) -> list[InTransit]:
         """Return the group's messages that are incomplete, held back or waiting for a key."""
         held = [
             InTransit(
-                each.stream, each.first, each.last, each.entries, is_declared=each.is_declared
+                stream=each.stream,
+                first=each.first,
+                last=each.last,
+                seqs=each.entries,
+                is_declared=each.is_declared,
+                parcel=each,
             )
             for each in self.held_back
         ]
@@ -121,14 +124,6 @@ class Feed(OrderedSubscription):
         """Pass on some held-back parcels now. The gap before them can still be filled."""
         wanted = filter(is_wanted, self.held_back)
         self.put_all(sorted(wanted, key=attrgetter("stream", "first")))
-
-    def share(self, is_wanted: Callable[[Parcel], bool], set_barriers: Callable[[], None]) -> None:
-        """Like `release`, but the parcels still wait for their turn, behind barriers."""
-        if wanted := list(filter(is_wanted, self.held_back - self.shared)):
-            self.shared.update(wanted)
-            set_barriers()
-            for parcel in sorted(wanted, key=attrgetter("stream", "first")):
-                self._receive(parcel)
 
     def release_ready(
         self, seen_through: SeenThrough, is_awaited: IsAwaited, now: float, *, has_baseline: bool
@@ -207,7 +202,6 @@ class Feed(OrderedSubscription):
         for item in items:
             if isinstance(item, Parcel):
                 self.held_back.discard(item)
-                self.shared.discard(item)
                 self._receive(item)
             else:
                 super().put_all([item])

@@ -8,7 +8,7 @@ order holds back, and for a joining replica (see horizon.py).
 
 import heapq
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 import attrs
 
@@ -51,7 +51,7 @@ class Barriers:
         """Replace or add to the barriers of one source. Return whether they have changed."""
         _, previous = self._by_source.pop(source, (now, ()))
         if not may_lift:
-            barriers = first_positions(previous + barriers)
+            barriers = _as_positions(_earliest(previous + barriers))
         if barriers:
             self._by_source[source] = now, barriers
         return barriers != previous
@@ -71,7 +71,7 @@ class Barriers:
             return ()
         sources = self._by_source.items()
         rows = [row for source, (_, each) in sources if isinstance(source, str) for row in each]
-        return first_positions((*rows, *own))
+        return _as_positions(_earliest((*rows, *own)))
 
     def park(self, entry: Entry) -> bool:
         """Keep a message until `update` returns it, if it must wait."""
@@ -132,11 +132,10 @@ class Barriers:
         return released
 
 
-def _earliest(barriers: Iterable[tuple[Process, int]]) -> dict[MemberKey, tuple[int, int]]:
+def _earliest(barriers: Positions) -> dict[MemberKey, tuple[int, int]]:
     return {origin: (epoch, seq) for (origin, epoch), seq in sorted(barriers, reverse=True)}
 
 
-def first_positions(barriers: Iterable[tuple[Process, int]]) -> Positions:
-    """Return each publisher's first barrier, for as many publishers as fit in a report."""
-    rows = tuple(((origin, epoch), seq) for origin, (epoch, seq) in _earliest(barriers).items())
+def _as_positions(barriers: dict[MemberKey, tuple[int, int]]) -> Positions:
+    rows = tuple(((origin, epoch), seq) for origin, (epoch, seq) in barriers.items())
     return rows[:MAX_REPORT_RANGES]

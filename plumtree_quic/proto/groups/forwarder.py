@@ -34,6 +34,7 @@ class Forwarder:
     _is_searching: bool = False
     _examined: SeqSets[Process] = attrs.field(factory=SeqSets)
     _examined_since: float = -inf
+    _spared: SeqSets[Process] = attrs.field(factory=SeqSets)
     _page_size: PageSize = attrs.field(factory=PageSize)
     # The page in flight.
     _page: list[tuple[Parcel, ForwardedBundle]] = attrs.field(factory=list)
@@ -57,6 +58,12 @@ class Forwarder:
         self._arrived_by = max(self._arrived_by, arrived_by)
         self._is_searching = True
         self._refill(backlog, peer)
+
+    def add_spare(self, parcel: Parcel, peer: NodeId) -> None:
+        """Queue a parcel that is not in the backlog, unless it was queued before."""
+        if not self._spared[parcel.stream].covers(parcel.first, parcel.last):
+            self._spared[parcel.stream].add(parcel.first, parcel.last)
+            self._offer(parcel, peer, is_spare=True)
 
     def pop_page(self, backlog: Backlog, peer: NodeId, now: float) -> list[ForwardedBundle]:
         """Return the next page, without repeated certificate chains. Call `finish_page` next."""
@@ -128,7 +135,7 @@ class Forwarder:
                     examined.add(seq, parcel.last)
                     yield parcel
 
-    def _offer(self, parcel: Parcel, peer: NodeId) -> None:
+    def _offer(self, parcel: Parcel, peer: NodeId, *, is_spare: bool = False) -> None:
         """Queue a parcel if the peer lacks a message in it that the policy lets it read."""
         members = self._members
         received = self._received[parcel.stream]
@@ -144,4 +151,5 @@ class Forwarder:
             if each and members.may_receive(peer, topic, each)
         )
         for bundle in parcel.bundles:
-            self._queue.append((parcel, attrs.evolve(bundle, offered_topics=offered)))
+            copy = attrs.evolve(bundle, offered_topics=offered, is_spare=is_spare)
+            self._queue.append((parcel, copy))

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.groups.backlog import Backlog, Declined, Entry
-from plumtree_quic.proto.groups.members import Arrivals, IsKept
+from plumtree_quic.proto.groups.members import IsKept
 from plumtree_quic.proto.groups.peer import Peer
 from plumtree_quic.proto.groups.sets import SeqSets, size_of
 
@@ -15,11 +15,12 @@ def unheld_entries(backlog: Backlog, peers: Sequence[Peer]) -> Iterator[Entry]:
     for stream, state in backlog.streams.items():
         held = state.parcels.held
         ranges = [(held.lowest, held.highest)] if held else []
-        for first, last in _unheld(stream, ranges, peers):
+        for first, last in unheld_ranges(stream, ranges, peers):
             yield from backlog.between(stream, first, last)
 
 
-def _unheld(stream: Process, ranges: list[Range], peers: Sequence[Peer]) -> list[Range]:
+def unheld_ranges(stream: Process, ranges: list[Range], peers: Sequence[Peer]) -> list[Range]:
+    """Return the parts of these ranges that each of `peers` lacks or has declined."""
     for peer in peers:
         ranges = [part for each in ranges for part in peer.lacks(stream, *each)]
     return ranges
@@ -79,29 +80,10 @@ def count_lost_hidden(backlog: Backlog, failed: Peer, peers: Sequence[Peer]) -> 
     count = 0
     for stream, hidden in _hidden_ranges(backlog):
         lost = backlog.streams[stream].lost
-        for unheld in _unheld(stream, [hidden], peers):
+        for unheld in unheld_ranges(stream, [hidden], peers):
             for held in failed.held(stream, *unheld):
                 count += size_of(lost.missing(*held))
                 lost.add(*held)
-    return count
-
-
-def count_lost_stranded(
-    backlog: Backlog, failed: Peer, peers: Sequence[Peer], arrivals: Arrivals
-) -> int:
-    """Count the messages that a failed replica could not forward, and that no other one has."""
-    if failed.latest is None or not failed.latest.stranded:
-        return 0
-    remaining: SeqSets[Process] = SeqSets()
-    for each in arrivals.in_transit():
-        remaining[each.stream].add(each.first, each.last)
-    for peer in peers:
-        remaining.merge(peer.latest.stranded if peer.latest else ())
-    count = 0
-    for stream, ranges in failed.latest.stranded:
-        for first, last in _unheld(stream, list(ranges), peers):
-            lacking = backlog.streams[stream].received.missing(first, last)
-            count += size_of(remaining.missing(stream, lacking))
     return count
 
 

@@ -2,11 +2,8 @@
 
 A replica forwards these messages when they arrive. The joining one waits for them before it starts
 any work, but only for TIMEOUT_S. After that, barriers hold back just the messages that must follow
-them in FIFO order. A replica before wire version 1.5 keeps waiting instead.
-
-From then on, the joining replica must be able to take over after a crash. It therefore gets a copy
-of the messages that wait only for their turn (see `Feed.share`). It is told of the others, which
-lack a key or chunks, so that it can report their loss.
+them in FIFO order. A replica before wire version 1.5 keeps waiting instead. spares.py
+covers a crash during that time.
 
 A barrier at an incomplete large message lasts for up to `message_cache_ttl` after its last chunk,
 even if the publisher is declared dead, and ends if the publisher has left or restarted. If the
@@ -65,10 +62,6 @@ class Horizon:
         """Where the peer must stop in each stream, to keep FIFO order."""
         return tuple(self.awaited.items()) if self.is_overdue else ()
 
-    def has_timed_out(self, now: float) -> bool:
-        """Whether the peer waits no longer. The next `update` sets `is_overdue` accordingly."""
-        return now >= self._named_at + TIMEOUT_S
-
     def next_check_at(self, now: float) -> float:
         """Return when to call `update` again."""
         return now + poll_interval(POLL_INTERVAL_S, now - self._named_at) if self.awaited else inf
@@ -85,7 +78,7 @@ class Horizon:
         `lacking` returns the parts of a range that neither replica has received.
         """
         before = (self.barriers, self.defers_readiness)
-        self.is_overdue = self.has_timed_out(now)
+        self.is_overdue = now >= self._named_at + TIMEOUT_S
         awaited = {}
         stranded: SeqSets[Process] = SeqSets()
         for stream in self.awaited:

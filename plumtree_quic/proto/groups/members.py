@@ -7,6 +7,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keys import Audience
 from plumtree_quic.messages.signed import Range
+from plumtree_quic.proto.groups.backlog import Parcel
 
 
 class Members(Protocol):
@@ -52,7 +53,8 @@ class InTransit(NamedTuple):
 
     `seqs` has the sequence number of each, and `first` to `last` is the range of their bundles. An
     incomplete message has only its first number. `is_fetchable` means that they are a large message
-    that a joining replica fetches itself. For `is_declared`, see `Parcel`.
+    that a joining replica fetches itself. For `is_declared`, see `Parcel`. `parcel` is set if they
+    wait only for their turn.
     """
 
     stream: Process
@@ -62,6 +64,7 @@ class InTransit(NamedTuple):
     is_incomplete: bool = False
     is_fetchable: bool = False
     is_declared: bool = False
+    parcel: Parcel | None = None
 
 
 class Arrivals(Protocol):

@@ -25,6 +25,10 @@ def drop_second_message(node):
     return filter_frames(node, accept)
 
 
+def has_spares(worker):
+    return any(peer.spares for peer in worker.group.replica.peers.values())
+
+
 async def hold_back_jobs(net, shop, replicas, cause):
     """Publish job 0, which runs, job 1, which `replicas` cannot get, and jobs that wait for it."""
     await shop.publish(1, topic="orders", interval_s=1)
@@ -59,7 +63,7 @@ async def test_jobs_behind_a_gap_survive_a_crash(cause, durable, private):  # no
 @pytest.mark.parametrize("cause", ["key", "chunks", "message"])
 @pytest.mark.parametrize("old_count", [1, 2])
 @virtual
-async def test_copies_keep_their_order_on_every_replica(cause, old_count, private):  # noqa: F811
+async def test_spares_change_nothing_while_their_sender_runs(cause, old_count, private):  # noqa: F811
     async with cluster(1, config=LARGE, policy=private) as net:
         shop = Shop(net, TOPICS, durable=False)
         await shop.open(store=None)
@@ -68,15 +72,65 @@ async def test_copies_keep_their_order_on_every_replica(cause, old_count, privat
         (new,) = await asyncio.wait_for(shop.add(1), 10)
         await asyncio.sleep(3)
         if cause != "chunks":  # which the new replica fetches from the publisher
-            assert (shop.calls, new.group.stats().backlog) == ([0], 2 * KEYS)
+            assert (shop.calls, new.group.stats().backlog, has_spares(new)) == ([0], 0, True)
         for restore in restores:
             restore()
         await asyncio.sleep(20)
         assert (shop.missing, shop.repeats, shop.is_ordered, +shop.losses) == ([], 0, True, {})
+        assert not has_spares(new)
+
+
+@pytest.mark.parametrize("padding", [0, 200_000])
+@pytest.mark.parametrize("is_crashed", [False, True])
+@virtual
+async def test_private_or_large_spare_runs_once(padding, is_crashed, private):  # noqa: F811
+    async with cluster(1, config=LARGE, policy=private) as net:
+        shop = Shop(net, TOPICS, durable=False)
+        web = await shop.open(store=None)
+        (old,) = await shop.add(1)
+        (restore,) = await hold_back_jobs(net, shop, [old], "message")
+        await shop.publish(2, topic="pay.new", padding=padding, interval_s=1)
+        await shop.add(1)
+        if is_crashed:
+            net.crash(web)
+            shop.crash(old)
+        restore()
+        await asyncio.sleep(25)
+        assert (shop.missing, shop.repeats, shop.is_ordered) == ([1] * is_crashed, 0, True)
 
 
 @virtual
-async def test_leaving_replica_waits_for_the_gap_before_its_copies(private):  # noqa: F811
+async def test_spares_wait_while_another_replica_holds_the_jobs_back(private):  # noqa: F811
+    async with cluster(1, config=LARGE, policy=private) as net:
+        shop = Shop(net, TOPICS, durable=False)
+        await shop.open(store=None)
+        old = await shop.add(2)
+        restores = await hold_back_jobs(net, shop, old, "key")
+        await shop.add(1)
+        shop.crash(old[0])
+        await asyncio.sleep(12)
+        restores[1]()
+        await asyncio.sleep(15)
+        assert (shop.missing, shop.repeats, shop.is_ordered) == ([], 0, True)
+
+
+@pytest.mark.parametrize("stops", [[["new"], ["old"]], [["old"], ["new"]], [["old", "new"]]])
+@virtual
+async def test_last_replicas_finish_the_jobs_behind_a_missing_key(stops, private):  # noqa: F811
+    async with cluster(1, config=LARGE, policy=private) as net:
+        shop = Shop(net, TOPICS, durable=False)
+        await shop.open(store=None)
+        (old,) = await shop.add(1)
+        await hold_back_jobs(net, shop, [old], "key")
+        (new,) = await shop.add(1)
+        for names in stops:
+            await asyncio.sleep(1)
+            await shop.stop(*({"old": old, "new": new}[name] for name in names))
+        assert (shop.missing, shop.repeats, shop.losses["group_dropped_abandoned"]) == ([1], 0, 0)
+
+
+@virtual
+async def test_leaving_replica_waits_for_the_gap_before_its_spares(private):  # noqa: F811
     async with cluster(1, config=LARGE, policy=private) as net:
         shop = Shop(net, TOPICS, durable=False)
         await shop.open(store=None)
@@ -127,7 +181,7 @@ async def test_job_that_another_replica_has_is_not_reported(is_key_late_on_both,
 
 
 @virtual
-async def test_copies_wait_for_a_large_message_that_the_survivor_is_receiving_too():
+async def test_spares_wait_for_a_large_message_that_the_survivor_is_receiving_too():
     async with cluster(1, config=LARGE) as net:
         shop = Shop(net, TOPICS, durable=False)
         web = await shop.open(store=None)

@@ -349,7 +349,10 @@ REPORT = Report(
     received=ROWS,
     done=ROWS,
     taken_over=ROWS,
-    bundles=(ForwardedBundle(A, (b"leaf",), b"raw", ("pay",)),),
+    bundles=(
+        ForwardedBundle(A, (b"leaf",), b"raw", ("pay",)),
+        ForwardedBundle(A, (), b"raw", (), is_spare=True),
+    ),
     is_extended=True,
     is_starting=True,
     wants_sets=True,
@@ -364,6 +367,7 @@ REPORT = Report(
     dropped=ROWS,
     barriers=((STREAM, 4),),
     stop_rank=2,
+    takes_spares=True,
     stranded=ROWS,
 )
 
@@ -375,7 +379,7 @@ def test_report_round_trips(stop_rank, stranded):
     assert read_report(pack_report(report)) == report
 
 
-@pytest.mark.parametrize("field_count", range(13, 22))
+@pytest.mark.parametrize("field_count", range(13, 20))
 def test_extended_report_with_missing_fields_is_rejected(field_count):
     with pytest.raises(WireError):
         read_report(msgpack.packb(msgpack.unpackb(pack_report(REPORT))[:field_count]))

@@ -1,14 +1,18 @@
-"""A released replica keeps the copies of held-back jobs in order, and ignores `stranded`."""
+"""A released replica gets no spares, which it would run out of turn."""
 
 import pytest
 
 from plumtree_quic.proto.groups import horizon
+from plumtree_quic.proto.groups.peer import Peer
 from tests.compat.conftest import since
 from tests.compat.test_wire_1_5 import (  # noqa: F401
     KEY,
     add_replica,
     assert_undisturbed,
+    environ,
+    is_old,
     mixed,
+    record_results,
     stall_large_message,
 )
 from tests.rigs.waiting import until
@@ -16,8 +20,9 @@ from tests.rigs.waiting import until
 pytestmark = pytest.mark.slow
 
 
-@since("0.4.0", ci=[])
-async def test_released_replica_takes_copies_of_held_back_jobs(mixed, released, monkeypatch):  # noqa: F811
+@since("0.7.0")
+async def test_only_an_upgraded_replica_gets_spares(mixed, environ, is_old, monkeypatch):  # noqa: F811
+    reports = record_results(monkeypatch, Peer, "start_report")
     monkeypatch.setattr(horizon, "TIMEOUT_S", 0.0)
     handled = []
     web = await mixed.run(mixed.node("web"))
@@ -27,14 +32,12 @@ async def test_released_replica_takes_copies_of_held_back_jobs(mixed, released, 
     sending, resume = await stall_large_message(web, b"1".ljust(200_000), "orders")
     await web.broadcast(b"2", "orders", headers=KEY)
     (group,) = first._lifecycle.groups
-    await until(lambda: group.subscription.held_back)
-    (parcel,) = group.subscription.held_back
-    second = await mixed.spawn(released, "group_member.py", "replica-b", web.address)
-
-    def has_copy(peer):
-        return peer.horizon.stranded and peer.held(parcel.stream, parcel.first, parcel.last)
-
-    await until(lambda: any(map(has_copy, group.replica.peers.values())))
+    second = await mixed.spawn(environ, "group_member.py", "replica-b", web.address)
+    await until(lambda: any(each.horizon.stranded for each in group.replica.peers.values()))
+    count = len(reports)
+    await until(lambda: len(reports) > count)
+    has_spares = any(bundle.is_spare for each in reports for bundle in each.bundles)
+    assert has_spares == any(each.stranded for each in reports) == (not is_old)
     resume()
     await sending
     await second.expect("at")
