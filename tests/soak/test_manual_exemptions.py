@@ -40,6 +40,39 @@ def test_old_message_is_reported_only_by_a_node_that_started_before_a_store(
     assert ("reports are true" not in violated_by_restart(story)) == is_excused
 
 
+def test_store_that_started_first_excuses_no_report_by_restarting_later():
+    story = Story("fifo keeper", "reader-1", "archive")
+    story.publish(1.0)
+    restart_everything(story, reader_1=20.0, archive=15.0)
+    story.end("archive", 30.0, is_graceful=True, back_at=35.0)
+    story["reader-1"].losses.append((50.0, "order_gaps", 1))
+    assert "reports are true" in violated_by_restart(story)
+
+
+@pytest.mark.parametrize(
+    ("slowdown", "reported_at", "is_passed_on", "violated"),
+    [
+        (("reader-1", 2.0, 30.0), 8.1, True, []),
+        (("reader-1", 2.0, 30.0), 8.1, False, ["no loss", "reports are true"]),
+        (("reader-1", 2.0, 30.0), 7.0, True, ["reports are true"]),
+        (("reader-1", 2.0, 6.0), 8.1, True, ["reports are true"]),
+        (("api-2", 2.0, 30.0), 8.1, True, ["reports are true"]),
+    ],
+)
+def test_slow_reader_counts_a_message_that_it_gets_later_only_while_it_stops(
+    slowdown, reported_at, is_passed_on, violated
+):
+    story = Story("", "reader-1")
+    sent = story.publish(3.0)
+    story.slow_down(*slowdown)
+    story["reader-1"].losses.append((reported_at, "tree_ids_missed", 1))
+    story.processes["reader-1"] = story.end("reader-1", 8.0, is_graceful=True, back_at=10.0)
+    if is_passed_on:
+        story["reader-1"].arrivals[sent.number] = 11.0
+        story.call("reader-1", sent, 11.0)
+    assert story.violated == violated
+
+
 def test_late_store_excuses_no_missing_message():
     story = Story("fifo keeper", "reader-1", "archive")
     story.publish(1.0)

@@ -504,10 +504,28 @@ def started_before_a_store(history, process, sent, at):
     restarts = [each for each in history.cluster_restarts if each.stopped_at < process.started_at]
     if history.plan.has_store(process.name) or not restarts:
         return
-    if sent.began_at < restarts[-1].stopped_at:
-        for each in history.processes:
-            if history.plan.has_store(each.name) and process.started_at < each.ready_at < at:
-                yield Event("late store", [each.name], process.started_at, each.ready_at)
+    stopped_at = restarts[-1].stopped_at
+    first_processes = {
+        each.name: each for each in reversed(history.processes) if stopped_at < each.started_at
+    }
+    for name, each in first_processes.items() if sent.began_at < stopped_at else ():
+        if history.plan.has_store(name) and process.started_at < each.ready_at < at:
+            yield Event("late store", [name], process.started_at, each.ready_at)
+
+
+@excuses("open gap")
+def left_to_the_next_process(history, process, sent, at):
+    """A slow node that stops counts a message that is still on its way, and gets it afterward.
+
+    Manual: failure-modes.md#loss-reports.
+    """
+    receivers = history.processes_of(process.name)
+    successors = receivers[receivers.index(process) + 1 :]
+    is_passed_on = any(sent.number in each.arrivals for each in successors)
+    if process.stopping_at <= at and is_passed_on and sent.number not in process.arrivals:
+        for slowdown in events.slowdowns_of(history, [process]):
+            if slowdown.overlaps(sent.began_at, sent.began_at) and slowdown.overlaps(at, at):
+                yield slowdown
 
 
 @excuses("second copy")
@@ -592,17 +610,16 @@ def no_keeper_knew_the_result(history, first, second):
 
 @excuses("recorded repeat")
 def named_keeper_missed_the_result(history, first, second):
-    """It was away when the job finished, and offered it before the publisher had returned.
+    """It was down when the job finished, and offered it before the publisher had returned.
 
     Manual: failure-modes.md#replicas-that-start-before-the-publisher.
     """
     name = first.sent.publisher.name
     is_publisher_late = keepers.is_away(history, name, second.process.started_at, second.started_at)
-    for blackout in events.blackouts_of(history) if "keeper" in history.plan else ():
-        is_between = first.ended_at < blackout.ended_at and blackout.began_at < second.started_at
-        has_missed_it = keepers.may_have_missed(history, ARCHIVE, first, blackout)
-        if is_between and has_missed_it and is_publisher_late:
-            yield attrs.evolve(blackout, kind="no keeper", names=[ARCHIVE, name])
+    if "keeper" in history.plan and is_publisher_late:
+        for began_at, ended_at in keepers.downtimes_of(history, ARCHIVE):
+            if began_at < first.ended_at + keepers.MEETING_S and first.process.ended_at < ended_at:
+                yield Event("no keeper", [ARCHIVE, name], began_at, ended_at)
 
 
 @excuses("duplicate")
