@@ -519,9 +519,10 @@ def left_to_the_next_process(history, process, sent, at):
 
     Manual: failure-modes.md#loss-reports.
     """
-    receivers = history.processes_of(process.name)
-    successors = receivers[receivers.index(process) + 1 :]
-    is_passed_on = any(sent.number in each.arrivals for each in successors)
+    is_passed_on = any(
+        process.started_at < each.started_at and sent.number in each.arrivals
+        for each in history.processes_of(process.name)
+    )
     if process.stopping_at <= at and is_passed_on and sent.number not in process.arrivals:
         for slowdown in events.slowdowns_of(history, [process]):
             if slowdown.overlaps(sent.began_at, sent.began_at) and slowdown.overlaps(at, at):
