@@ -33,7 +33,7 @@ async def test_only_an_upgraded_replica_gets_spares(mixed, environ, is_old, monk
     await web.broadcast(b"2", "orders", headers=KEY)
     (group,) = first._lifecycle.groups
     second = await mixed.spawn(environ, "group_member.py", "replica-b", web.address)
-    await until(lambda: any(each.horizon.stranded for each in group.replica.peers.values()))
+    await until(lambda: any(each.horizon.barriers for each in group.replica.peers.values()))
     count = len(reports)
     await until(lambda: len(reports) > count)
     has_spares = any(bundle.is_spare for each in reports for bundle in each.bundles)

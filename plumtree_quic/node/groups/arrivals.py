@@ -34,7 +34,11 @@ class GroupArrivals:
         if self._streams.is_uncommitted(stream, (1, seq)):
             return [(1, seq)]
         awaited = filter(self._is_awaited, self._up_to(stream, seq))
-        return sorted((each.first, min(each.last, seq)) for each in awaited)
+        # A large message is received once its first number is.
+        return sorted(
+            (each.first, each.first if each.is_incomplete else min(each.last, seq))
+            for each in awaited
+        )
 
     def incomplete(self) -> Sequence[tuple[Process, int]]:
         """See `Arrivals`."""

@@ -111,7 +111,7 @@ class Feed(OrderedSubscription):
         for (stream, first), chunks in self._chunks.items():
             bundle = next(iter(chunks.values())).bundle
             if self.matches(bundle.topics[0]):
-                large = InTransit(stream, first, first, (first,), is_incomplete=True)
+                large = InTransit(stream, *bundle.chunk_range, (first,), is_incomplete=True)
                 held.append(large._replace(is_declared=self._history.is_declared(bundle)))
         return held
 

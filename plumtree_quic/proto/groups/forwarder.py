@@ -75,14 +75,15 @@ class Forwarder:
             parcel, bundle = self._queue[0]
             is_received = self._received[parcel.stream].covers(parcel.first, parcel.last)
             if parcel.entries and not is_received:
-                chain = () if bundle.chain in chains else bundle.chain
+                # The receiver verifies spares separately.
+                chain = () if (bundle.chain, bundle.is_spare) in chains else bundle.chain
                 size += len(bundle.raw) + len(bundle.origin)
                 size += sum(map(len, chain)) + sum(map(len, bundle.offered_topics or ()))
                 if bundles and size > PAGE_BYTES:
                     limit = limit or self._page_size.limit(self._members.rtt_s(peer), now)
                     if size > limit:
                         break
-                chains.add(bundle.chain)
+                chains.add((bundle.chain, bundle.is_spare))
                 self._page.append((parcel, bundle))
                 self._page_bytes = size
                 bundles.append(attrs.evolve(bundle, chain=chain))

@@ -2,8 +2,8 @@
 
 A replica forwards these messages when they arrive. The joining one waits for them before it starts
 any work, but only for TIMEOUT_S. After that, barriers hold back just the messages that must follow
-them in FIFO order. A replica before wire version 1.5 keeps waiting instead. spares.py
-covers a crash during that time.
+them in FIFO order. A replica before wire version 1.5 keeps waiting instead. If this replica
+is gone before the messages arrive, spares.py takes over.
 
 A barrier at an incomplete large message lasts for up to `message_cache_ttl` after its last chunk,
 even if the publisher is declared dead, and ends if the publisher has left or restarted. If the
@@ -17,16 +17,13 @@ from math import inf
 import attrs
 
 from plumtree_quic import structs
-from plumtree_quic.messages.groups import Positions, Process, SeqRanges
+from plumtree_quic.messages.groups import Positions, Process
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.groups.members import Arrivals, IsKept
-from plumtree_quic.proto.groups.sets import SeqSets
 from plumtree_quic.rates import poll_interval
 
 TIMEOUT_S = 5.0
 POLL_INTERVAL_S = 0.05
-# Keeps a report within the size limit of a call.
-MAX_STRANDED_RANGES = 100
 
 
 @structs.define(eq=False)
@@ -37,7 +34,6 @@ class Horizon:
         last: for each stream, the last message that the peer may have missed.
         awaited: the first such message that has yet to arrive, for each stream that has one.
         is_overdue: whether the peer may start without them.
-        stranded: see `Report`.
         defers_readiness: whether a large message is still arriving, and would be lost if this
             replica were stopped. Once false, it stays false.
     """
@@ -46,7 +42,6 @@ class Horizon:
     _named_at: float = -inf
     awaited: dict[Process, int] = attrs.field()
     is_overdue: bool = False
-    stranded: SeqRanges = ()
     defers_readiness: bool = attrs.field()
 
     @awaited.default
@@ -80,18 +75,16 @@ class Horizon:
         before = (self.barriers, self.defers_readiness)
         self.is_overdue = now >= self._named_at + TIMEOUT_S
         awaited = {}
-        stranded: SeqSets[Process] = SeqSets()
         for stream in self.awaited:
             last = self.last[stream]
             # A gap between these can be a message that never arrives, so it must not count.
             in_transit = arrivals.ranges_in_transit(stream, last)
-            if gaps := [gap for each in in_transit for gap in lacking(stream, *each)]:
-                awaited[stream] = gaps[0][0]
-                stranded.add(stream, gaps)
+            gaps = (gap for each in in_transit for gap in lacking(stream, *each))
+            if (first_gap := next(gaps, None)) is not None:
+                awaited[stream] = first_gap[0]
             elif not self.is_overdue and arrivals.is_missing(stream, last):
                 awaited[stream] = 1
         self.awaited = awaited
-        self.stranded = stranded.pop_rows(MAX_STRANDED_RANGES) if self.is_overdue else ()
         if self.is_overdue or not awaited:
             self.defers_readiness &= any(
                 arrivals.is_receiving(stream, self.last[stream]) and not is_kept(stream)

@@ -51,10 +51,9 @@ class IsKept(Protocol):
 class InTransit(NamedTuple):
     """Messages that have begun to arrive, but are not in the backlog yet.
 
-    `seqs` has the sequence number of each, and `first` to `last` is the range of their bundles. An
-    incomplete message has only its first number. `is_fetchable` means that they are a large message
-    that a joining replica fetches itself. For `is_declared`, see `Parcel`. `parcel` is set if they
-    wait only for their turn.
+    `seqs` has the sequence number of each, and `first` to `last` is the range of their bundles.
+    `is_fetchable` means that they are a large message that a joining replica fetches itself. For
+    `is_declared`, see `Parcel`. `parcel` is set if they wait only for their turn.
     """
 
     stream: Process

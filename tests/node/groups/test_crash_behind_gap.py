@@ -2,15 +2,18 @@
 
 import asyncio
 
+import attrs
 import pytest
 
 from plumtree_quic import wire
+from plumtree_quic.proto.groups.replica import Replica
 from plumtree_quic.testing import cluster
 from tests.node.groups.test_durable_joins import drop_later_chunks, private  # noqa: F401
-from tests.node.groups.test_gaps import LARGE, TOPICS, open_gap
+from tests.node.groups.test_gaps import LARGE, TOPICS, join_without_keys, open_gap
 from tests.node.pubsub.test_large import stop_before
 from tests.rigs.durable import KEYS, Shop
 from tests.rigs.private import drop_keys, filter_frames, virtual
+from tests.rigs.workers import Losses
 
 pytestmark = pytest.mark.slow
 
@@ -26,7 +29,7 @@ def drop_second_message(node):
 
 
 def has_spares(worker):
-    return any(peer.spares for peer in worker.group.replica.peers.values())
+    return bool(worker.group.replica.spares)
 
 
 async def hold_back_jobs(net, shop, replicas, cause):
@@ -202,3 +205,140 @@ async def test_spares_wait_for_a_large_message_that_the_survivor_is_receiving_to
         await sending
         await asyncio.sleep(15)
         assert (shop.missing, shop.repeats, shop.is_ordered, +shop.losses) == ([], 0, True, {})
+
+
+@pytest.mark.parametrize("is_graceful", [False, True])
+@virtual
+async def test_large_job_that_only_the_old_replica_was_receiving_is_reported(is_graceful):
+    async with cluster(1, config=LARGE) as net:
+        shop = Shop(net, TOPICS, durable=False)
+        await shop.open(store=None)
+        (old,) = await shop.add(1)
+        await hold_back_jobs(net, shop, [old], "chunks")
+        await asyncio.sleep(2)
+        await shop.add(1)
+        if is_graceful:
+            await shop.stop(old)
+        else:
+            shop.crash(old)
+        await asyncio.sleep(20)
+        assert (shop.missing, +shop.losses) == ([1], {"group_dropped_declined": 1})
+
+
+@virtual
+async def test_large_job_whose_publisher_is_still_sending_is_not_reported():
+    async with cluster(1, config=LARGE) as net:
+        shop = Shop(net, TOPICS, durable=False)
+        web = await shop.open(store=None)
+        (old,) = await shop.add(1)
+        await shop.publish(1, topic="orders", interval_s=1)
+        resume = stop_before(web, 3)
+        sending = asyncio.create_task(shop.publish(1, topic="orders", padding=200_000))
+        await asyncio.sleep(0.5)
+        await shop.publish(KEYS, topic="orders")
+        await shop.add(1)
+        shop.crash(old)
+        await asyncio.sleep(12)
+        resume()
+        await sending
+        await asyncio.sleep(15)
+        assert (shop.missing, shop.repeats, +shop.losses) == ([], 0, {})
+
+
+@virtual
+async def test_spare_is_not_validated_while_its_sender_runs(monkeypatch, private):  # noqa: F811
+    validated = []
+    monkeypatch.setattr(
+        Losses, "validate", lambda self, message: not validated.append((id(self), message.id))
+    )
+    async with cluster(1, config=LARGE, policy=private) as net:
+        shop = Shop(net, TOPICS, durable=False)
+        await shop.open(store=None)
+        (old,) = await shop.add(1)
+        (restore,) = await hold_back_jobs(net, shop, [old], "message")
+        await asyncio.sleep(2)
+        (new,) = await shop.add(1)
+        assert has_spares(new)
+        restore()
+        await asyncio.sleep(20)
+        spares = [each for each in validated if each[1].seq > 2]
+        assert (shop.missing, len(spares)) == ([], len(set(spares)))
+
+
+@virtual
+async def test_late_key_of_a_spare_neither_delays_readiness_nor_loses_it(private):  # noqa: F811
+    async with cluster(1, config=LARGE, policy=private) as net:
+        shop = Shop(net, TOPICS, durable=False)
+        await shop.open(store=None)
+        (old,) = await shop.add(1)
+        await hold_back_jobs(net, shop, [old], "message")
+        await shop.publish(2, topic="pay.new", interval_s=1)
+        starting, restore = await join_without_keys(net, shop)
+        await asyncio.wait_for(starting, 9)
+        restore()
+        await asyncio.sleep(5)
+        shop.crash(old)
+        await asyncio.sleep(20)
+        assert (shop.missing, shop.repeats) == ([1], 0)
+
+
+@virtual
+async def test_jobs_that_exceed_the_limit_of_spares_are_reported(private):  # noqa: F811
+    async with cluster(1, config=LARGE, policy=private) as net:
+        shop = Shop(net, TOPICS, durable=False)
+        await shop.open(store=None)
+        (old,) = await shop.add(1)
+        await hold_back_jobs(net, shop, [old], "key")
+        config = attrs.evolve(LARGE, group_max_messages=5)
+        (new,) = await shop.add(1, node_options={"config": config})
+        assert len(new.group.replica.spares) == 5
+        shop.crash(old)
+        await asyncio.sleep(20)
+        assert shop.losses["group_dropped_declined"] == len(shop.missing) == 2 * KEYS + 1 - 5
+
+
+@virtual
+async def test_keeper_with_a_store_restores_the_jobs_in_order(private):  # noqa: F811
+    async with cluster(1, config=LARGE, policy=private) as net:
+        shop = Shop(net, TOPICS)
+        web = await shop.open()
+        (old,) = await shop.add(1)
+        await asyncio.sleep(3)
+        await hold_back_jobs(net, shop, [old], "key")
+        with net.partition(web):
+            await asyncio.sleep(10)
+            await shop.add(1)
+            shop.crash(old)
+            await asyncio.sleep(15)
+        await asyncio.sleep(45)
+        assert (shop.missing, shop.repeats, shop.is_ordered) == ([], 0, True)
+
+
+@virtual
+async def test_spares_are_not_used_while_an_older_replica_may_have_the_jobs(monkeypatch, private):  # noqa: F811
+    async with cluster(1, config=LARGE, policy=private) as net:
+        shop = Shop(net, TOPICS, durable=False)
+        await shop.open(store=None)
+        doomed, older = await shop.add(2)
+        start_report = Replica._start_report
+
+        def start_older_report(replica, *arguments):
+            report = start_report(replica, *arguments)
+            if replica is older.group.replica:
+                bundles = tuple(each for each in report.bundles if not each.is_spare)
+                for name, value in (
+                    ("takes_spares", False),
+                    ("stranded", ()),
+                    ("bundles", bundles),
+                ):
+                    object.__setattr__(report, name, value)  # `finish_report` needs this object
+            return report
+
+        monkeypatch.setattr(Replica, "_start_report", start_older_report)
+        restores = await hold_back_jobs(net, shop, [doomed, older], "key")
+        await shop.add(1)
+        shop.crash(doomed)
+        await asyncio.sleep(12)
+        restores[1]()
+        await asyncio.sleep(15)
+        assert (shop.missing, shop.is_ordered, +shop.losses) == ([], True, {})
