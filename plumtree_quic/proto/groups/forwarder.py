@@ -25,16 +25,21 @@ REFORWARD_INTERVAL_S = 30.0
 
 @attrs.define(eq=False, repr=False)
 class Forwarder:
-    """Forwards to one peer. `received` has the messages that the peer does not need."""
+    """Forwards to one peer. `received` has the messages that the peer does not need.
+
+    Spares (see spares.py) have a queue of their own, and get only small pages while the other is
+    empty, so that they delay neither a confirmation nor a hand-over.
+    """
 
     _members: Members
     _received: SeqSets[Process]
     _queue: deque[tuple[Parcel, ForwardedBundle]] = attrs.field(factory=deque)
+    _spares: deque[tuple[Parcel, ForwardedBundle]] = attrs.field(factory=deque)
+    _spared: SeqSets[Process] = attrs.field(factory=SeqSets)
     _arrived_by: float = -inf
     _is_searching: bool = False
     _examined: SeqSets[Process] = attrs.field(factory=SeqSets)
     _examined_since: float = -inf
-    _spared: SeqSets[Process] = attrs.field(factory=SeqSets)
     _page_size: PageSize = attrs.field(factory=PageSize)
     # The page in flight.
     _page: list[tuple[Parcel, ForwardedBundle]] = attrs.field(factory=list)
@@ -42,8 +47,13 @@ class Forwarder:
 
     @property
     def is_busy(self) -> bool:
-        """Whether there may be another page."""
+        """Whether there may be another page, apart from spares."""
         return self._is_searching or bool(self._queue)
+
+    @property
+    def has_spares(self) -> bool:
+        """Whether there may be another page of spares."""
+        return bool(self._spares)
 
     @property
     def is_sending_large_page(self) -> bool:
@@ -63,37 +73,41 @@ class Forwarder:
         """Queue a parcel that is not in the backlog, unless it was queued before."""
         if not self._spared[parcel.stream].covers(parcel.first, parcel.last):
             self._spared[parcel.stream].add(parcel.first, parcel.last)
-            self._offer(parcel, peer, is_spare=True)
+            copies = self._copies_for(parcel, peer)
+            self._spares.extend((parcel, attrs.evolve(each, is_spare=True)) for each in copies)
 
     def pop_page(self, backlog: Backlog, peer: NodeId, now: float) -> list[ForwardedBundle]:
         """Return the next page, without repeated certificate chains. Call `finish_page` next."""
         bundles: list[ForwardedBundle] = []
         chains = set()
         size = 0
-        limit = 0
-        while self._queue:
-            parcel, bundle = self._queue[0]
+        queue = self._queue if self.is_busy else self._spares
+        limit = 0 if self.is_busy else PAGE_BYTES
+        while queue:
+            parcel, bundle = queue[0]
             is_received = self._received[parcel.stream].covers(parcel.first, parcel.last)
-            if parcel.entries and not is_received:
-                # The receiver verifies spares separately.
-                chain = () if (bundle.chain, bundle.is_spare) in chains else bundle.chain
+            is_released = bundle.is_spare and backlog.has_received(parcel.stream, parcel.first)
+            if parcel.entries and not (is_received or is_released):
+                chain = () if bundle.chain in chains else bundle.chain
                 size += len(bundle.raw) + len(bundle.origin)
                 size += sum(map(len, chain)) + sum(map(len, bundle.offered_topics or ()))
                 if bundles and size > PAGE_BYTES:
                     limit = limit or self._page_size.limit(self._members.rtt_s(peer), now)
                     if size > limit:
                         break
-                chains.add((bundle.chain, bundle.is_spare))
+                chains.add(bundle.chain)
                 self._page.append((parcel, bundle))
                 self._page_bytes = size
                 bundles.append(attrs.evolve(bundle, chain=chain))
-            self._queue.popleft()
+            queue.popleft()
         self._refill(backlog, peer)
         return bundles
 
     def reconsider(self) -> None:
         """Examine every parcel again, because the policy has changed."""
         self._examined.clear()
+        self._spares.clear()
+        self._spared.clear()
 
     def on_late_parcel(self, parcel: Parcel) -> None:
         """Note a parcel that has arrived after later ones, whose search may have passed it."""
@@ -104,7 +118,9 @@ class Forwarder:
         if self._page:
             self._page_size.on_sent(self._page_bytes, sent_at, now, is_taken=is_delivered)
             if not is_delivered:
-                self._queue.extendleft(reversed(self._page))
+                _, bundle = self._page[0]
+                queue = self._spares if bundle.is_spare else self._queue
+                queue.extendleft(reversed(self._page))
             self._page = []
 
     def _refill(self, backlog: Backlog, peer: NodeId) -> None:
@@ -112,7 +128,7 @@ class Forwarder:
             return
         count = 0
         for parcel in self._unexamined(backlog):
-            self._offer(parcel, peer)
+            self._queue.extend((parcel, each) for each in self._copies_for(parcel, peer))
             if (count := count + len(parcel.entries)) >= SLICE_MESSAGES:
                 return
         self._is_searching = False
@@ -136,8 +152,8 @@ class Forwarder:
                     examined.add(seq, parcel.last)
                     yield parcel
 
-    def _offer(self, parcel: Parcel, peer: NodeId, *, is_spare: bool = False) -> None:
-        """Queue a parcel if the peer lacks a message in it that the policy lets it read."""
+    def _copies_for(self, parcel: Parcel, peer: NodeId) -> list[ForwardedBundle]:
+        """Return a parcel's bundles, if the peer lacks a message in it that it may read."""
         members = self._members
         received = self._received[parcel.stream]
         entries = parcel.entries.values()
@@ -145,12 +161,10 @@ class Forwarder:
             each.topic: each.audience for each in entries if not received.covers(each.seq, each.seq)
         }
         if not any(members.may_read(peer, topic) for topic in lacking):
-            return
+            return []
         offered = tuple(
             topic
             for topic, each in lacking.items()
             if each and members.may_receive(peer, topic, each)
         )
-        for bundle in parcel.bundles:
-            copy = attrs.evolve(bundle, offered_topics=offered, is_spare=is_spare)
-            self._queue.append((parcel, copy))
+        return [attrs.evolve(bundle, offered_topics=offered) for bundle in parcel.bundles]

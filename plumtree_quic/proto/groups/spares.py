@@ -6,6 +6,7 @@ FIFO order. A spare is not even decoded unless its sender is gone.
 """
 
 from collections.abc import Callable, Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 import attrs
@@ -70,10 +71,11 @@ class Spares:
 def offer(peer: Peer, backlog: Backlog, arrivals: Arrivals) -> None:
     """Update what is stranded for a joining replica, and queue its spares."""
     stranded: SeqSets[Process] = SeqSets()
-    is_due = peer.takes_spares and peer.horizon.barriers
-    for each in arrivals.in_transit() if is_due else ():
+    in_transit = arrivals.in_transit() if peer.takes_spares and peer.horizon.barriers else []
+    for each in sorted(in_transit, key=attrgetter("stream", "first")):
         stream, first, last = each[:3]
-        if peer.has_missed(stream, first) and not backlog.has_received(stream, first):
+        has_jobs = each.parcel is None or each.parcel.entries
+        if has_jobs and peer.has_missed(stream, first) and not backlog.has_received(stream, first):
             # The peer fetches a large message by itself, unless it has missed even the last chunk.
             stranded[stream].add(last if each.is_incomplete else first, last)
             # A keeper with a store offers these again, in order.
@@ -81,7 +83,6 @@ def offer(peer: Peer, backlog: Backlog, arrivals: Arrivals) -> None:
             if each.parcel and peer.node_id and not is_stored:
                 peer.forwarder.add_spare(each.parcel, peer.node_id)
     peer.own_stranded = stranded.pop_rows(MAX_STRANDED_RANGES)
-    peer.is_urgent |= peer.forwarder.is_busy
 
 
 def find_in_transit(peers: Sequence[Peer], arrivals: Arrivals) -> SeqSets[Process]:

@@ -1,6 +1,7 @@
 """A ready replica takes over or reports the jobs that had not reached a crashed one's backlog."""
 
 import asyncio
+from random import Random
 
 import attrs
 import pytest
@@ -342,3 +343,27 @@ async def test_spares_are_not_used_while_an_older_replica_may_have_the_jobs(monk
         restores[1]()
         await asyncio.sleep(15)
         assert (shop.missing, shop.is_ordered, +shop.losses) == ([], True, {})
+
+
+# With 65 jobs, the old replica runs out of time, and the spares make up for that.
+@pytest.mark.parametrize("job_count", [50, 65])
+@virtual
+async def test_spares_on_a_slow_link_delay_neither_readiness_nor_a_hand_over(job_count, private):  # noqa: F811
+    async with cluster(1, config=LARGE, policy=private) as net:
+        shop = Shop(net, TOPICS, durable=False)
+        await shop.open(store=None)
+        (old,) = await shop.add(1)
+        await shop.publish(1, topic="orders", interval_s=1)
+        await open_gap(shop, old, "key")
+        for _ in range(job_count):
+            await shop.web.broadcast(b"%d " % shop.sent + Random(1).randbytes(10_000), "orders")
+            shop.sent += 1
+            await asyncio.sleep(0.01)
+        world = asyncio.get_running_loop().world
+        world.conditions = attrs.evolve(world.conditions, bandwidth=100_000)
+        world.apply_faults()
+        await asyncio.wait_for(shop.add(1), 8)
+        await asyncio.sleep(1 if job_count == 50 else 4)
+        await shop.stop(old)
+        await asyncio.sleep(20)
+        assert (shop.missing, shop.repeats, shop.is_ordered) == ([1], 0, True)
