@@ -113,9 +113,9 @@ def reportable(history, process, at, reason, counted):
             use = first_use("resent", history, process, sent, reason)
         else:
             use = _use_for_gap(history, receivers, sent)
-        if reason in ("order_gaps", "sealed_unreadable"):
+        if reason in ("order_gaps", "sealed_unreadable", "tree_ids_missed"):
             use = use or first_use("old message", history, process, sent, at)
-        elif reason == "tree_ids_missed":
+        if reason == "tree_ids_missed":
             use = use or first_use("open gap", history, process, sent, at)
         if use is not None:
             yield sent, use
