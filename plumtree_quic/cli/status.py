@@ -29,7 +29,8 @@ from plumtree_quic.cli.status_application import application_lines
 from plumtree_quic.cli.status_totals import summarize, summary_lines
 from plumtree_quic.errors import escape
 from plumtree_quic.ids import NodeId
-from plumtree_quic.wire.calls import MAX_HANDLER_LIST_BYTES, is_builtin_name
+from plumtree_quic.messages.builtin_names import is_builtin_name
+from plumtree_quic.wire.calls import MAX_HANDLER_LIST_BYTES
 
 _HEALTH_COLORS = {"healthy": "green", "degraded": "yellow", "unhealthy": "red"}
 # Console width for piped output, wider than any line.

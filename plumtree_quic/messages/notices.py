@@ -8,13 +8,12 @@ import attrs
 
 from plumtree_quic import structs
 from plumtree_quic.ids import NodeId
+from plumtree_quic.messages.builtin_names import subject_of
 from plumtree_quic.messages.signed import SignatureAlgorithm
 
 if TYPE_CHECKING:
     from plumtree_quic.messages.keepers import Shape
 
-# Every node serves it without advertising it.
-NOTICE_HANDLER = "keeper:notice"
 NOTICES_SINCE_MINOR = 5
 
 
@@ -47,7 +46,7 @@ class Notice:
     @property
     def name(self) -> str:
         """The name of the group."""
-        return self.handler.split(":")[1]
+        return subject_of(self.handler)
 
     @property
     def instance(self) -> str:

@@ -14,6 +14,7 @@ import attrs
 
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.ids import NodeId, member_key
+from plumtree_quic.messages.builtin_names import OUTBOX_PREFIX
 from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.node.keepers.discovery import Discovery
 from plumtree_quic.node.pubsub.bookmark import BOOKMARK_NAME
@@ -129,8 +130,6 @@ class Consumers:
             return False
         if bundle is not None and member.record.minor >= DECLARATIONS_SINCE_MINOR:
             return False
-        from plumtree_quic.messages.groups import OUTBOX_PREFIX
-
         return member.record.has_handler(OUTBOX_PREFIX + group.name)
 
 

@@ -12,6 +12,7 @@ from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages import keepers
+from plumtree_quic.messages.builtin_names import KEEP_PREFIX
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keepers import (
     Answer,
@@ -153,7 +154,7 @@ def read_ledger(data: bytes) -> SavedLedger:
     if shape is None:
         raise WireError("a ledger has no shape")
     handler = values.read_text(fields[0], MAX_HANDLER_NAME_BYTES)
-    if not handler.startswith(keepers.KEEP_PREFIX):
+    if not handler.startswith(KEEP_PREFIX):
         raise WireError("a ledger has an invalid handler name")
     return SavedLedger(
         handler=handler,

@@ -1,11 +1,11 @@
 """Encodes and decodes the notices about durable groups."""
 
 import hashlib
-import re
 
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages.keepers import KEEP_PREFIX, Shape
+from plumtree_quic.messages.builtin_names import KEEP_HANDLER
+from plumtree_quic.messages.keepers import Shape
 from plumtree_quic.messages.notices import Notice
 from plumtree_quic.messages.signed import SignatureAlgorithm
 from plumtree_quic.wire import values
@@ -17,7 +17,6 @@ from plumtree_quic.wire.signed import Sign, no_signature, read_algorithm, read_c
 # Enough for the largest shape, and for any chain that fits in a member record.
 MAX_CONTENT_BYTES = 28_000
 DIGEST_BYTES = 16
-_HANDLER = re.compile(rf"{KEEP_PREFIX}[A-Za-z0-9._-]+:[0-9a-f]{{8}}")
 
 
 def build_notice(
@@ -56,7 +55,7 @@ def read_notice(data: bytes) -> Notice:
 def _read_content(content: bytes, signature: bytes) -> Notice:
     fields = values.unpack_array(content, 9)
     handler = values.read_text(fields[2], MAX_HANDLER_NAME_BYTES)
-    if not _HANDLER.fullmatch(handler):
+    if not KEEP_HANDLER.fullmatch(handler):
         raise WireError("a notice has an invalid handler name")
     shape = next(map(read_shape, read_rows(fields[3], 1, 3)), None)
     retires = values.read_id(fields[4])

@@ -1,6 +1,6 @@
 """Notices about durable groups pass around released nodes, which never receive one."""
 
-from plumtree_quic.messages.notices import NOTICE_HANDLER
+from plumtree_quic.messages.builtin_names import NOTICE_HANDLER
 from tests.compat import test_wire_1_5
 from tests.compat.test_wire_1_5 import (  # noqa: F401
     KEY,

@@ -5,7 +5,8 @@ import itertools
 from collections import Counter
 
 from plumtree_quic import MemoryStore, NotCovered
-from plumtree_quic.messages.keepers import KEEP_PREFIX, Offer
+from plumtree_quic.messages.builtin_names import KEEP_PREFIX
+from plumtree_quic.messages.keepers import Offer
 from plumtree_quic.node.rpc.requests import OutgoingRequest
 from plumtree_quic.wire.keepers import pack_offer, read_answer
 from tests.rigs import inside

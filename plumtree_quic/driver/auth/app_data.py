@@ -11,8 +11,9 @@ from itertools import groupby
 import attrs
 
 from plumtree_quic import structs
+from plumtree_quic.messages.builtin_names import is_builtin_name, is_declaration, keep_name_for
 from plumtree_quic.messages.signed import EXTRA_HANDLERS_SINCE_MINOR
-from plumtree_quic.wire.calls import MAX_HANDLER_LIST_BYTES, is_builtin_name
+from plumtree_quic.wire.calls import MAX_HANDLER_LIST_BYTES
 
 
 @structs.frozen
@@ -47,7 +48,7 @@ class NameLayout:
         """Return the names for the first field, and those for the extra field."""
         room = MAX_HANDLER_LIST_BYTES + 1  # the last name has no space
         # Older releases left out a declared group that did not fit, and advertised everything else.
-        first = self._pinned.union(each for each in names if not each.startswith("outbox:"))
+        first = self._pinned.union(each for each in names if not is_declaration(each))
         if _size_of(first) > room:
             first = set(self._pinned)
         first |= _select([each for each in names if each not in first], room - _size_of(first))
@@ -85,7 +86,7 @@ def _select(names: Iterable[str], room: int) -> set[str]:
     selected: set[str] = set()
     by_priority = sorted(names, key=lambda name: not is_builtin_name(name))
     # A durable group has two consecutive names. With only one, it would seem not to be durable.
-    for _, adjacent in groupby(by_priority, lambda name: name.replace("keep:", "group:")):
+    for _, adjacent in groupby(by_priority, keep_name_for):
         unit = list(adjacent)
         if (size := _size_of(unit)) <= room:
             selected.update(unit)

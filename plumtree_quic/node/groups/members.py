@@ -8,6 +8,7 @@ import attrs
 from plumtree_quic.config.patterns import PatternTree
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.ids import MemberKey, NodeId, member_key
+from plumtree_quic.messages.builtin_names import GROUP_PREFIX, replica_name
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keys import Audience
 from plumtree_quic.messages.signed import MemberState
@@ -69,7 +70,7 @@ class GroupMembers:
         return sorted(replicas, key=lambda process: process[::-1])
 
     def _scan(self) -> list[Process]:
-        prefix = f"group:{self._group}:"
+        prefix = replica_name(GROUP_PREFIX, self._group)
         advertisers = []
         others = []
         for member in self._driver.members:

@@ -11,7 +11,8 @@ from plumtree_quic import wire
 from plumtree_quic.config.patterns import PatternTree
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages.groups import OUTBOX_PREFIX, Process
+from plumtree_quic.messages.builtin_names import OUTBOX_PREFIX
+from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keepers import INQUIRIES_SINCE_MINOR, KEEPERS_SINCE_MINOR, Offer, Shape
 from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.node.groups.parcels import Parcels

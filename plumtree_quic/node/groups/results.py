@@ -16,7 +16,8 @@ import attrs
 
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages.groups import OUTBOX_PREFIX, Process
+from plumtree_quic.messages.builtin_names import OUTBOX_PREFIX
+from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keepers import Offer
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.proto.groups.backlog import StreamState

@@ -9,7 +9,8 @@ import attrs
 from plumtree_quic import structs
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.ids import MemberKey, NodeId, instance_from_address
-from plumtree_quic.messages.groups import OUTBOX_PREFIX, Positions, Process
+from plumtree_quic.messages.builtin_names import OUTBOX_PREFIX
+from plumtree_quic.messages.groups import Positions, Process
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.groups.backlog import Backlog
 from plumtree_quic.proto.groups.barriers import BARRIER_TIMEOUT_S

@@ -10,6 +10,7 @@ from plumtree_quic.config.patterns import compile_patterns
 from plumtree_quic.driver.streams import Streams
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.builtin_names import subject_of
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.node.keepers.keeper import Keeper
 from plumtree_quic.proto.keepers.kept_group import DROPPED, POLL_INTERVAL_S, KeptGroup
@@ -68,7 +69,7 @@ class Acceptance:
         self._keeper.holdings.flush()
         directory = self._keeper.directory
         for handler, identity in sorted(directory.unknown | directory.refused):
-            if handler.split(":")[1] == name and counts(identity):
+            if subject_of(handler) == name and counts(identity):
                 return f"this node has no ledger for {identity}; see its health", []
         reasons = {}
         for group in directory.named(name):

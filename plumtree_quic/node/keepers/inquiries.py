@@ -18,10 +18,10 @@ from plumtree_quic.driver.streams import Streams
 from plumtree_quic.errors import PlumtreeError, WireError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.builtin_names import INQUIRY_HANDLER
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keepers import (
     INQUIRIES_SINCE_MINOR,
-    INQUIRY_HANDLER,
     MAX_QUESTIONS,
     Inquiry,
     Question,

@@ -23,8 +23,14 @@ from plumtree_quic.driver.driver import Driver
 from plumtree_quic.driver.link_stats import LinkStats
 from plumtree_quic.errors import PlumtreeError, WireError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages.keepers import KEEP_PREFIX, Shape
-from plumtree_quic.messages.notices import NOTICE_HANDLER, NOTICES_SINCE_MINOR, Notice
+from plumtree_quic.messages.builtin_names import (
+    GROUP_PREFIX,
+    NOTICE_HANDLER,
+    keep_name_for,
+    subject_of,
+)
+from plumtree_quic.messages.keepers import Shape
+from plumtree_quic.messages.notices import NOTICES_SINCE_MINOR, Notice
 from plumtree_quic.net.interface import LinkProtocol
 from plumtree_quic.node.rpc.requests import OutgoingRequest, Requests
 from plumtree_quic.proto.keepers.directory import MAX_LEDGERS, MAX_LEDGERS_PER_IDENTITY, Candidate
@@ -50,7 +56,6 @@ CHECKS_BURST = 2.0 * MAX_LEDGERS
 # Limits the notices that one identity can make the whole cluster pass on.
 NOTICES_PER_S = 4.0
 NOTICES_BURST = 4.0 * MAX_LEDGERS_PER_IDENTITY
-_GROUP_PREFIX = "group:"
 _VALUE_PREFIX = "notice "
 
 
@@ -124,8 +129,8 @@ class Notices:
         replicas = defaultdict(list)
         for member in self._driver.members:
             record = member.record
-            for handler in record.handlers_with_prefix(_GROUP_PREFIX) if member.is_live else ():
-                keep_handler = KEEP_PREFIX + handler.removeprefix(_GROUP_PREFIX)
+            for handler in record.handlers_with_prefix(GROUP_PREFIX) if member.is_live else ():
+                keep_handler = keep_name_for(handler)
                 is_durable = record.has_handler(keep_handler)
                 replica = LiveReplica(
                     node_id=record.node_id,
@@ -133,7 +138,7 @@ class Notices:
                     handler=keep_handler if is_durable else "",
                     signs_notices=is_durable and record.minor >= NOTICES_SINCE_MINOR,
                 )
-                replicas[handler.split(":")[1]].append(replica)
+                replicas[subject_of(handler)].append(replica)
         return replicas
 
     def names(self) -> set[str]:

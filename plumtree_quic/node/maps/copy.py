@@ -13,6 +13,7 @@ from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.config.arguments import check_timeout
 from plumtree_quic.errors import MapFull, MapNotReady, NotAllowed, TimedOut, WireError
 from plumtree_quic.ids import NodeId
+from plumtree_quic.messages.builtin_names import MAP_PREFIX
 from plumtree_quic.messages.keys import MAX_AUDIENCE_BYTES, PUBLIC, Audience
 from plumtree_quic.messages.maps import MAX_MAP_BYTES, UNKNOWN, Attribution, Attributions, MapItems
 from plumtree_quic.node.maps.file import MapFile
@@ -50,7 +51,7 @@ class MapCopy:
     @property
     def handler(self) -> str:
         """The name of the built-in handler, by which member records show who has a copy."""
-        return f"map:{self.name}"
+        return MAP_PREFIX + self.name
 
     def may_read(self, member: NodeId) -> bool:
         """Whether the policy allows the member to have a copy."""

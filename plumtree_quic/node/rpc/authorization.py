@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterable
 from plumtree_quic import structs
 from plumtree_quic.errors import NotAllowed
 from plumtree_quic.ids import NodeId
+from plumtree_quic.messages.builtin_names import is_builtin_name
 from plumtree_quic.messages.direct import RejectReason
 from plumtree_quic.messages.link import Feature
 from plumtree_quic.node.reload import Reloader
 from plumtree_quic.node.rpc.transport import RpcTransport
-from plumtree_quic.wire.calls import is_builtin_name
 
 DELEGATE = ""
 """The handler name that the policy uses for `Node.send` and for `Delegate.on_request`."""

@@ -39,6 +39,7 @@ from plumtree_quic.config.arguments import check_count
 from plumtree_quic.errors import ConfigError, MessageTooLarge, PlumtreeError, RejectedPayload
 from plumtree_quic.frozen import Draft
 from plumtree_quic.ids import NodeId
+from plumtree_quic.messages.builtin_names import is_builtin_name
 from plumtree_quic.messages.direct import CallPayload, Direct, DirectKind, RejectReason
 from plumtree_quic.messages.link import Feature
 from plumtree_quic.node.callbacks import check_reply, encode_failure
@@ -47,7 +48,6 @@ from plumtree_quic.node.rpc.jobs import Handler, IncomingRequest
 from plumtree_quic.node.rpc.scheduler import Scheduler
 from plumtree_quic.observe.callback_health import CallbackIssue, CallbackMonitor
 from plumtree_quic.observe.calls import CallStats
-from plumtree_quic.wire.calls import is_builtin_name
 
 if TYPE_CHECKING:
     from plumtree_quic.api.spans import SpanFactory

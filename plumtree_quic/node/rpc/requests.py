@@ -33,6 +33,7 @@ from plumtree_quic.errors import (
 )
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import MIN_VERSION
+from plumtree_quic.messages.builtin_names import is_builtin_name
 from plumtree_quic.messages.direct import (
     BUILTINS_SINCE,
     CallPayload,
@@ -46,7 +47,6 @@ from plumtree_quic.node.rpc.goaway import GoAway
 from plumtree_quic.node.rpc.pending import PendingReplies, Response, fail
 from plumtree_quic.node.rpc.request_stats import RequestStats
 from plumtree_quic.node.rpc.transport import RpcTransport
-from plumtree_quic.wire.calls import is_builtin_name
 
 if TYPE_CHECKING:
     from plumtree_quic.api.spans import OpenSpan, SpanFactory

@@ -19,13 +19,13 @@ from plumtree_quic.driver.direct.piece_sender import OutgoingTransfer
 from plumtree_quic.errors import ConfigError, LinkError, PlumtreeError
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages import MIN_VERSION
+from plumtree_quic.messages.builtin_names import is_builtin_name
 from plumtree_quic.messages.direct import Direct, DirectKind
 from plumtree_quic.messages.link import Feature, Lane
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.net.interface import LinkProtocol
 from plumtree_quic.node.state import NodeState
 from plumtree_quic.proto.membership.members import MemberInfo
-from plumtree_quic.wire.calls import is_builtin_name
 
 CONNECT_TIMEOUT_S = 10.0
 LOOPBACK_RTT_S = 0.000_1

@@ -13,6 +13,7 @@ import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.builtin_names import subject_of
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keepers import Declaration, SavedLedger, Shape
 from plumtree_quic.proto.groups.forwarder import MAX_BACKLOG_AGE_S
@@ -82,7 +83,7 @@ class Directory:
     def is_greeting(self, declared: DeclaredGroup) -> bool:
         """Whether a replica of a declared group has yet to get a ledger."""
         return any(
-            self._declared_for(handler.split(":")[1], identity) is declared
+            self._declared_for(subject_of(handler), identity) is declared
             for handler, identity in self.unknown
         )
 
@@ -226,7 +227,7 @@ class Directory:
         candidates = sorted(live, key=lambda key: (key not in shapes, key))
         for key in candidates + sorted(self.remembered.keys() - live.keys()):
             handler, identity = key
-            name = handler.split(":")[1]
+            name = subject_of(handler)
             ledgers = (each.ledger for each in by_name[name] if each.ledger.handler == handler)
             if any(self._believes(each, identity) for each in ledgers):
                 continue

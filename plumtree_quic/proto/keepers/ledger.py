@@ -17,6 +17,7 @@ import attrs
 from plumtree_quic.config.patterns import PatternTree, compile_patterns
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.builtin_names import subject_of
 from plumtree_quic.messages.groups import Mark, MarkRanges, Process, SeqRanges, Suspicion
 from plumtree_quic.messages.keepers import MAX_RANGES, Inquiry, Progress, SavedLedger, Shape
 from plumtree_quic.messages.signed import Range
@@ -76,7 +77,7 @@ class Ledger:
     @property
     def name(self) -> str:
         """The name of the group."""
-        return self.handler.split(":")[1]
+        return subject_of(self.handler)
 
     def believes(self, identity: NodeId, shape: Shape | None) -> bool:
         """Whether an identity shares this position. Otherwise it could swallow messages."""

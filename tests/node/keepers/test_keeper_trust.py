@@ -7,8 +7,9 @@ import attrs
 import pytest
 
 from plumtree_quic import HandlerBusy, MemoryStore, PlumtreeConfig, wire
+from plumtree_quic.messages.builtin_names import KEEP_PREFIX
 from plumtree_quic.messages.groups import ForwardedBundle, Mark, Suspicion
-from plumtree_quic.messages.keepers import KEEP_PREFIX, Question
+from plumtree_quic.messages.keepers import Question
 from plumtree_quic.node.groups import offers
 from plumtree_quic.proto.groups import answers
 from plumtree_quic.proto.groups.barriers import FRESH_S

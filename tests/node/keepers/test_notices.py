@@ -7,8 +7,8 @@ import pytest
 
 from plumtree_quic import ConfigError, HandlerBusy, MemoryStore, PlumtreeConfig
 from plumtree_quic.driver.clocks import wall_ms
+from plumtree_quic.messages.builtin_names import NOTICE_HANDLER
 from plumtree_quic.messages.keepers import Shape
-from plumtree_quic.messages.notices import NOTICE_HANDLER
 from plumtree_quic.node.keepers import notices
 from plumtree_quic.node.rpc.requests import OutgoingRequest
 from plumtree_quic.proto.keepers import directory, notice_table

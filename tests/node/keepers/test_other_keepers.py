@@ -6,7 +6,8 @@ import pytest
 
 from plumtree_quic import MemoryStore, PlumtreeConfig
 from plumtree_quic.errors import NoHandler
-from plumtree_quic.messages.keepers import INQUIRY_HANDLER, MAX_RANGES, Inquiry, Question
+from plumtree_quic.messages.builtin_names import INQUIRY_HANDLER
+from plumtree_quic.messages.keepers import MAX_RANGES, Inquiry, Question
 from plumtree_quic.node.keepers.keeper import Keeper
 from plumtree_quic.node.rpc.requests import OutgoingRequest
 from plumtree_quic.proto.keepers.other_keepers import CLAIM_TIMEOUT_S

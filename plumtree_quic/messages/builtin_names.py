@@ -1,0 +1,49 @@
+"""The names of the library's own handlers. Each has a colon, which an application's cannot have.
+
+An advertised name is ``KIND:SUBJECT``, where the subject is a group or a map. A replica's names end
+with ``:DIGEST``, which tells groups with different topics apart.
+"""
+
+import re
+
+GROUP_NAME = re.compile(r"[A-Za-z0-9._-]{1,48}")
+# Every replica advertises the first, and a durable one also the second, which keepers call.
+GROUP_PREFIX = "group:"
+KEEP_PREFIX = "keep:"
+# A node advertises this for each group that it declares. Nobody calls it.
+OUTBOX_PREFIX = "outbox:"
+MAP_PREFIX = "map:"
+# These are served without being advertised.
+NOTICE_HANDLER = "keeper:notice"
+INQUIRY_HANDLER = "keeper:inquiry"
+
+KEEP_HANDLER = re.compile(rf"{KEEP_PREFIX}[A-Za-z0-9._-]+:[0-9a-f]{{8}}")
+REPLICA_HANDLERS = re.compile(
+    rf"(?<= )(?:{GROUP_PREFIX}|{KEEP_PREFIX}){GROUP_NAME.pattern}:[0-9a-f]{{8}}(?= )"
+)
+"""Finds the names of replicas in `Record.handler_text`."""
+
+
+def is_builtin_name(name: str) -> bool:
+    """Whether a handler belongs to the library."""
+    return ":" in name
+
+
+def is_declaration(name: str) -> bool:
+    """Whether a name only says that its node has declared a group."""
+    return name.startswith(OUTBOX_PREFIX)
+
+
+def subject_of(name: str) -> str:
+    """Return the group or map of an advertised name."""
+    return name.split(":")[1]
+
+
+def replica_name(prefix: str, group: str, digest: str = "") -> str:
+    """Return one of a replica's names. Without a digest, it is a prefix for any topics."""
+    return f"{prefix}{group}:{digest}"
+
+
+def keep_name_for(name: str) -> str:
+    """Return the name that a durable replica has beside `name`. Other kinds are unchanged."""
+    return KEEP_PREFIX + name.removeprefix(GROUP_PREFIX) if name.startswith(GROUP_PREFIX) else name
