@@ -115,12 +115,19 @@ def _group_header(headers: Collection[str]) -> str:
 
 def check_room_for_retry(packed: bytes, origin: NodeId, group: str) -> None:
     """Raise ConfigError if `retry_headers` might not fit beside a job's packed headers."""
+    if reason := retry_obstacle(packed, origin, group):
+        raise ConfigError(f"{reason}; nothing was sent")
+
+
+def retry_obstacle(packed: bytes, origin: NodeId, group: str) -> str:
+    """Return why a job with these packed headers could not be retried, or ""."""
     limit = MAX_HEADERS_BYTES - _RETRY_HEADER_BYTES - len(origin.name) - len(group)
-    if len(packed) > limit and SOURCE_TOPIC_HEADER not in wire.read_headers(packed):
-        raise ConfigError(
-            f"headers are {len(packed)} bytes long, but the limit is {limit} for the work of group "
-            f"{group!r}, because a retry adds its own; nothing was sent"
-        )
+    if len(packed) <= limit or SOURCE_TOPIC_HEADER in wire.read_headers(packed):
+        return ""
+    return (
+        f"headers are {len(packed)} bytes long, but the limit is {limit} for the work of group "
+        f"{group!r}, because a retry adds its own"
+    )
 
 
 def replay_filter(topics: str | Collection[str]) -> PatternTree[bool]:

@@ -126,9 +126,10 @@ class NodeSettings:
     )
     keep_for: tuple[str, ...] = _setting(
         (),
-        "GROUP:REPLICAS:TOPICS",
+        "GROUP:REPLICAS:TOPICS[:PUBLISHERS]",
         "Keep this node's messages for a durable group until they are handled, such as "
-        "billing:/node/billing:charges. Separate several replicas or topics with commas. Needs "
+        "billing:/node/billing:charges. With PUBLISHERS, such as /node/web, also keep and confirm "
+        "their messages. Separate several replicas, topics or publishers with commas. Needs "
         "--state-dir and --set storage.enabled=true. May be repeated.",
         validator=lambda _settings, _field, entries: parse_keep_for(entries),
     )

@@ -240,6 +240,10 @@ class Streams:
         """See `Persistence.is_uncommitted`."""
         return self._driver.persistence.is_uncommitted(stream, seqs)
 
+    def is_durable(self, ticket: int) -> bool:
+        """See `Persistence.is_durable`."""
+        return self._driver.persistence.is_durable(ticket)
+
     def when_durable(self, ticket: int) -> Awaitable[None]:
         """Return an awaitable that completes once the write identified by `ticket` is durable."""
         return self._driver.persistence.when_durable(ticket)

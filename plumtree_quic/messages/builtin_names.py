@@ -10,12 +10,17 @@ GROUP_NAME = re.compile(r"[A-Za-z0-9._-]{1,48}")
 # Every replica advertises the first, and a durable one also the second, which keepers call.
 GROUP_PREFIX = "group:"
 KEEP_PREFIX = "keep:"
-# A node advertises this for each group that it declares. Nobody calls it.
+# A node advertises the first for each group that it declares, and also the second if it does so
+# with `publishers`. Nobody calls them.
 OUTBOX_PREFIX = "outbox:"
+COPIES_PREFIX = "copies:"
 MAP_PREFIX = "map:"
 # These are served without being advertised.
 NOTICE_HANDLER = "keeper:notice"
 INQUIRY_HANDLER = "keeper:inquiry"
+CONFIRM_HANDLER = "keeper:confirm"
+COMPARE_HANDLER = "keeper:compare"
+FETCH_HANDLER = "keeper:fetch"
 
 KEEP_HANDLER = re.compile(rf"{KEEP_PREFIX}[A-Za-z0-9._-]+:[0-9a-f]{{8}}")
 REPLICA_HANDLERS = re.compile(
@@ -31,7 +36,7 @@ def is_builtin_name(name: str) -> bool:
 
 def is_declaration(name: str) -> bool:
     """Whether a name only says that its node has declared a group."""
-    return name.startswith(OUTBOX_PREFIX)
+    return name.startswith((OUTBOX_PREFIX, COPIES_PREFIX))
 
 
 def subject_of(name: str) -> str:

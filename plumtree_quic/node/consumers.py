@@ -15,7 +15,7 @@ import attrs
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.builtin_names import OUTBOX_PREFIX
-from plumtree_quic.messages.signed import Bundle
+from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.node.keepers.discovery import Discovery
 from plumtree_quic.node.pubsub.bookmark import BOOKMARK_NAME
 from plumtree_quic.node.pubsub.delivery import Delivery
@@ -63,7 +63,7 @@ class Consumers:
         if missed.subscription is not None:
             groups = (each for each in self._groups if each.subscription is missed.subscription)
             return not any(self._is_declared(each, missed.stream) for each in groups)
-        return self._need(missed.stream, missed.topics, missed.bundle)
+        return self._need(missed.stream, missed.topics, missed.bundle, missed.gaps)
 
     def need_revoked_bundle(self, bundle: Bundle) -> bool:
         """Like `need`, for a bundle of a revoked signer, which no keeper can make up for."""
@@ -80,12 +80,18 @@ class Consumers:
         bundles = [each for each in keyless if each.origin == key and topic in each.topics]
         return not bundles or any(self._need((key, each.epoch), (topic,), each) for each in bundles)
 
-    def _need(self, stream: StreamKey, topics: Sequence[str], bundle: Bundle | None) -> bool:
+    def _need(
+        self,
+        stream: StreamKey,
+        topics: Sequence[str],
+        bundle: Bundle | None,
+        gaps: Sequence[Range] = (),
+    ) -> bool:
         return (
             self._has_subscriber(topics, bundle)
             or self._is_archive()
             or self._has_durable_subscription()
-            or self._is_named_keeper()
+            or self._is_named_keeper(stream, gaps if bundle is None else [bundle.whole_range])
             or any(
                 not (self._is_declared(group, stream, bundle) or _has_finished(group, bundle))
                 for group in self._groups
@@ -112,15 +118,20 @@ class Consumers:
         names = getattr(self._store, "reader_names", None)
         return names is None or any(name != BOOKMARK_NAME for name in names)
 
-    def _is_named_keeper(self) -> bool:
+    def _is_named_keeper(self, stream: StreamKey, ranges: Sequence[Range]) -> bool:
         keeper = self._discovery.keeper
         groups = () if keeper is None else keeper.directory.groups
-        return any(each.ledger.shape.is_named for each in groups)
+        return any(
+            each.ledger.shape.is_named and not each.ledger.is_refilled(stream, ranges)
+            for each in groups
+        )
 
     def _is_declared(self, group: Group, stream: StreamKey, bundle: Bundle | None = None) -> bool:
         """Judge a bundle on the group's topics, or else the whole stream."""
         if not group.work.is_durable_group:
             return False
+        if group.has_copies():
+            return True  # those keepers report what they lack themselves
         if bundle is None and (group, stream) in self._declared:
             return self._declared[group, stream]
         if bundle is not None and group.history.is_declared(bundle):

@@ -110,13 +110,23 @@ class GroupService:
 
     def declare(self, declaration: "Declaration") -> None:
         """See `Node.keep_for`."""
-        if self._declarations.setdefault(declaration.name, declaration) != declaration:
+        if self._declarations.get(declaration.name, declaration) != declaration:
             raise ConfigError(
                 f"group {declaration.name!r} is already declared with other topics or replicas; "
                 "list them all in one call"
             )
         if self._state.started_driver is not None:
             self.discovery.declare(declaration)
+        self._declarations[declaration.name] = declaration
+
+    def check_disk(self, instance: str | None, others: Iterable["Declaration"] = ()) -> None:
+        """Raise ConfigError if a group has `publishers`, and the disk could count twice. Blocks."""
+        if any(each.publishers for each in (*self._declarations.values(), *others)):
+            from plumtree_quic.node.keepers.declarations import check_own_disk
+
+            root = self._root_dir if self._given_store is None else None
+            own = self._state.slot.state_dir
+            check_own_disk(instance, root.path if root else None, own.path if own else None)
 
     def forget(self, name: str) -> int:
         """See `Node.forget_group`."""
@@ -128,17 +138,27 @@ class GroupService:
 
     # --- startup ----------------------------------------------------------------------------------
 
-    def restore(self, recovered: Recovered, outbox: OutboxContents) -> None:
+    def restore(self, recovered: Recovered, outbox: OutboxContents, instance: str | None) -> None:
         """Take the outbox, load the keeper's code if needed, and mark the directory. Blocks."""
         self._outbox_contents = outbox if outbox.rows or outbox.values else None
         has_recovered = recovered.ledgers or self._outbox_contents
         if has_recovered or self._declarations or self.has_durable_group:
             with setup_lock:
                 preload_keeper()
+            self._check_stored(outbox, instance)
         if (siblings := self._siblings()) is not None:
             siblings.mark()
         elif self._root_dir is not None and has_store(self._root_dir.path):
             self._check_ignored(self._root_dir.path)
+
+    def _check_stored(self, outbox: OutboxContents, instance: str | None) -> None:
+        from plumtree_quic.node.keepers.declarations import check_change
+        from plumtree_quic.node.keepers.saved_ledgers import SavedLedgers
+
+        stored = [each.declaration for each in SavedLedgers(None, {}).read_declared(outbox.values)]
+        for each in stored:
+            check_change(each, self._declarations.get(each.name, each))
+        self.check_disk(instance, [each for each in stored if each.name not in self._declarations])
 
     def _check_ignored(self, root: Path) -> None:
         with setup_lock:
@@ -259,8 +279,7 @@ class GroupService:
         """Stop the replicas, and then the keeper."""
         for group in self._groups:
             group.close()
-        if (keeper := self.discovery.keeper) is not None:
-            keeper.close()
+        self.discovery.close()
 
     def save_and_report(self) -> None:
         """See `Keeper.save_and_report`."""

@@ -15,6 +15,8 @@ from plumtree_quic.net.interface import DatagramCallback
 from plumtree_quic.net.udp import UdpSocket, open_socket
 from plumtree_quic.node.state_dir import StateDir
 
+AUTO = "auto"
+"""The `instance` setting that derives the name from the address."""
 MAX_PORTS = 16
 """How many consecutive ports to try. This limits the processes per host that can share `listen`."""
 

@@ -11,7 +11,7 @@ from plumtree_quic import wire
 from plumtree_quic.config.patterns import PatternTree
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages.builtin_names import OUTBOX_PREFIX
+from plumtree_quic.messages.builtin_names import COPIES_PREFIX, OUTBOX_PREFIX
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keepers import INQUIRIES_SINCE_MINOR, KEEPERS_SINCE_MINOR, Offer, Shape
 from plumtree_quic.messages.signed import Bundle
@@ -167,7 +167,17 @@ class Offers:
     def _has_named_keeper(self, started_by_ms: float = inf) -> bool:
         policy = self._driver.policy
         processes = ((key, epoch) for key, epoch in self._named.items() if epoch <= started_by_ms)
-        return any(map(policy.may_relay, filter(None, map(self._live_id, processes))))
+        live = filter(None, map(self._live_id, processes))
+        return any(map(policy.may_relay, live)) or self.has_copies()
+
+    def has_copies(self) -> bool:
+        """Whether a live named keeper declares `publishers`, and so has jobs from any time."""
+        return any(
+            member.record.has_handler(COPIES_PREFIX + self._name)
+            and self._driver.policy.may_relay(member.node_id)
+            for process in self._named.items()
+            if self._live_id(process) and (member := self._driver.members.get(process[0]))
+        )
 
     def has_outbox(self, stream: Process) -> bool:
         """Whether the publisher of a stream is live, and has declared this group."""

@@ -211,6 +211,10 @@ class Adoption:
         sibling = await in_thread(partial(SiblingOutbox, store, recovered.ledgers), "adoption")
         if self._should_stop(claim):
             return None
+        keeper = self._discovery.keeper
+        for directory in (sibling.directory, *([keeper.directory] if keeper else [])):
+            if any(each.is_shared for each in directory.declared.values()):
+                raise StoreError("a keeper that declares publishers cannot share its directory")
         sibling.attach()
         # Without corruption, the rows were deleted ahead of the ledgers, on a full disk.
         is_corrupt = store.stats().get("store_corrupt")

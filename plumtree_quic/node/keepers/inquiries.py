@@ -111,6 +111,8 @@ class Inquiries:
 
     async def _ask(self, group: KeptGroup, keeper: NodeId) -> None:
         ledger = group.ledger
+        is_shared = ledger.declared is not None and ledger.declared.is_shared
+        may_finish = not is_shared or self._streams.has_local_identity(keeper)
         asked_at = time.monotonic()
         held: SeqSets[Process] = SeqSets()
         questions = deque(
@@ -131,7 +133,8 @@ class Inquiries:
                 if each.first != first or each.last > last:
                     raise WireError("a claim exceeds its question")
                 held.add(stream, each.held)
-                ledger.on_progress(each)
+                if may_finish:
+                    ledger.on_progress(each)
                 if each.last < last and (each.held or each.done):
                     questions.append(Question(stream, each.last + 1, last))
         group.others.on_claim(keeper, held, asked_at)

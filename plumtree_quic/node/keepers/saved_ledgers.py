@@ -66,13 +66,14 @@ class SavedLedgers:
             name = key.removeprefix(_DECLARED)
             self._declared_names.add(name)
             try:
-                declaration, earlier_topics, sets = read_declared(values[key])
+                declaration, earlier_topics, sets, other_keepers = read_declared(values[key])
             except WireError:
                 self.corrupt_names.add(name)
                 continue
             group = DeclaredGroup(declaration, earlier_topics)
-            for target, whole in zip((group.seen, group.pending, group.failed), sets, strict=True):
+            for target, whole in zip(group.saved_sets, sets, strict=False):
                 target.update(whole)
+            group.peers.known = other_keepers
             yield group
 
     def read_node_ids(self) -> list[NodeId]:
@@ -129,8 +130,9 @@ class SavedLedgers:
         for name, group in groups.items():
             if group.is_changed:
                 group.is_changed = group.has_unsaved_failures = False
-                sets = (group.seen, group.pending, group.failed)
-                data = pack_declared(group.declaration, group.earlier_topics, sets)
+                data = pack_declared(
+                    group.declaration, group.earlier_topics, group.saved_sets, group.peers.known
+                )
                 self.written_bytes += len(data)
                 ticket = store.put_outbox_value(_DECLARED + name, data)
         for name in sorted(self._declared_names - groups.keys() - self.corrupt_names):

@@ -317,7 +317,7 @@ class Broadcaster:
         self.stall.since = math.inf  # publishing is not stalled
         if self.after_send is not None:
             await self.after_send()
-        return make_receipt(self._state, topic, self.publisher.epoch, first_seq, last_seq)
+        return make_receipt(self._state, topic, self.publisher.epoch, first_seq, last_seq, headers)
 
     async def _wait_until_flushed(self, buffer: JoinBuffer, last_seq: int, deadline: float) -> None:
         """Apply backpressure to a buffered call, or its caller could leave with a backlog unsent.

@@ -70,7 +70,9 @@ class JoinBuffer:
         self._count = last_seq
         self._size_bytes += sum(map(len, payloads)) + len(headers) * len(payloads)
         # Sequence numbers start at 1, and nothing is sent ahead of the buffered messages.
-        receipt = make_receipt(self._state, topic, self._publisher.epoch, first_seq, last_seq)
+        receipt = make_receipt(
+            self._state, topic, self._publisher.epoch, first_seq, last_seq, headers
+        )
         self._entries.append(
             _BufferedBroadcast(payloads, topic, trace_context, headers, provenance, receipt)
         )

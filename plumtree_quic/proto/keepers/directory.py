@@ -46,6 +46,7 @@ class Directory:
         unknown: the candidates that have no ledger because they have yet to describe their group.
         refused: those that have none because of the limits.
         remembered: the groups that get a ledger without a greeting; see notice_table.py.
+        copiers: for each group name, the live members that declare it with `publishers`.
         to_greet: the replicas that must be asked for their shape, by candidate.
     """
 
@@ -57,6 +58,7 @@ class Directory:
     unknown: set[Candidate] = attrs.field(factory=set)
     refused: set[Candidate] = attrs.field(factory=set)
     remembered: dict[Candidate, Shape] = attrs.field(factory=dict)
+    copiers: dict[str, list[NodeId]] = attrs.field(factory=dict)
     to_greet: dict[Candidate, dict[Process, NodeId]] = attrs.field(factory=dict)
     _greeted: dict[tuple[Candidate, Process], Shape] = attrs.field(factory=dict)
     # Replicas differ during a rolling update. The newest live one speaks for its identity.
@@ -79,6 +81,11 @@ class Directory:
     def serving(self, declared: DeclaredGroup) -> list[KeptGroup]:
         """Return the groups whose replicas may finish the work of a declared group."""
         return [group for group in self.groups if group.ledger.declared is declared]
+
+    def is_named(self, declared: DeclaredGroup) -> bool:
+        """Whether a declared group's live replicas name this node in `keepers`, if it has any."""
+        served = [each.ledger for each in self.serving(declared) if each.replicas]
+        return not served or any(each.shape.is_named for each in served)
 
     def is_greeting(self, declared: DeclaredGroup) -> bool:
         """Whether a replica of a declared group has yet to get a ledger."""
@@ -161,6 +168,8 @@ class Directory:
             # A ledger must have as pending whatever its declared group has.
             ledger.is_loaded &= declared in (ledger.declared, None)
             ledger.declared = declared
+            copiers = () if declared or ledger.shape.is_named else self.copiers.get(ledger.name, ())
+            ledger.is_delegated = any(map(ledger.names, copiers))
         for ledgers in by_name.values():
             for ledger in ledgers:
                 ledger.versions = [

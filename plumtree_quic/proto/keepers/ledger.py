@@ -50,6 +50,9 @@ class Ledger:
         touched: the messages that have left `pending` or joined `done`. The outbox clears it.
         unreported: the expired messages whose report may still be held back by a rate limit. They
             are saved as pending, so that they expire again if the keeper crashes before then.
+        confirmed: messages that a named keeper has confirmed, so they cannot be lost here.
+        is_delegated: whether a live named keeper declares the group with `publishers`, and this
+            node is neither. That keeper reports failed jobs and the lack of replicas.
         is_loaded: whether it includes the messages that were retained before it was opened.
         is_changed: whether it differs from its stored copy.
     """
@@ -66,6 +69,8 @@ class Ledger:
     declared: "DeclaredGroup | None" = None
     touched: SeqSets[Process] = attrs.field(factory=SeqSets)
     unreported: SeqSets[Process] = attrs.field(factory=SeqSets)
+    confirmed: SeqSets[Process] = attrs.field(factory=SeqSets)
+    is_delegated: bool = False
     is_loaded: bool = False
     is_changed: bool = True
     _saved: SavedLedger | None = None
@@ -97,6 +102,17 @@ class Ledger:
         """Whether the group names a member in `keepers`."""
         return bool(self.shape.keepers) and admits(self.shape.keepers, member.identity)
 
+    def is_refilled(self, stream: Process, ranges: Sequence[Range]) -> bool:
+        """Whether other keepers account for messages that gossip has not delivered."""
+        declared = self.declared
+        if declared is None or not (declared.is_shared and ranges):
+            return False
+        if set(self.shape.topics) != set(declared.declaration.topics):
+            return False
+        for sets in (declared.seen, *(each.lacking for each in declared.peers.live.values())):
+            ranges = sets.missing(stream, ranges)
+        return not ranges
+
     # --- messages ---------------------------------------------------------------------------------
 
     def add(self, index: TopicIndex, *, is_adopted: bool = False) -> None:
@@ -126,7 +142,8 @@ class Ledger:
             pending = declared.pending.get(stream, Intervals())
             seen = declared.seen.inside(stream, ranges)
             done = [part for span in seen for part in pending.missing(*span)]
-            self.finish(stream, done, declared.failed.inside(stream, ranges))
+            failed = declared.failed.inside(stream, ranges)
+            self.finish(stream, done, failed + declared.retried.inside(stream, ranges))
         elif other is not None:
             self.finish(
                 stream, other.done.inside(stream, ranges), other.dropped.inside(stream, ranges)
@@ -139,7 +156,8 @@ class Ledger:
             return
         done = self.pending.inside(stream, progress.done)
         dropped = self.pending.inside(stream, progress.dropped)
-        self.lost["dropped"] += size_of(self._undeclared(stream, dropped))
+        if not self.is_delegated:
+            self.lost["dropped"] += size_of(self._undeclared(stream, dropped))
         if done:
             self.finish(stream, done, dropped)
         # The rest of the answer can be on topics that only another version has.
@@ -162,8 +180,9 @@ class Ledger:
         self.touched.add(stream, ranges)
 
     def _undeclared(self, stream: Process, ranges: Sequence[Range]) -> Sequence[Range]:
-        owed = None if self.declared is None else self.declared.pending.get(stream)
-        return ranges if owed is None else [part for each in ranges for part in owed.missing(*each)]
+        """Return the messages that neither this node nor a named keeper has as declared work."""
+        ranges = self.confirmed.missing(stream, ranges)
+        return ranges if self.declared is None else self.declared.pending.missing(stream, ranges)
 
     def give_up(self, stream: Process, ranges: Sequence[Range], reason: str | None) -> int:
         """Remove pending messages. Count and return those that are not pending elsewhere."""

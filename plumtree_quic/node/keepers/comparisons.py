@@ -1,0 +1,185 @@
+"""Reads the other keepers' records of a shared group, and fetches the jobs that this one lacks.
+
+Offers wait for a comparison, so that must never wait for the disk, or for a fetch.
+"""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Sequence
+from itertools import islice
+
+import attrs
+
+from plumtree_quic import wire
+from plumtree_quic.driver.driver import Driver
+from plumtree_quic.errors import PlumtreeError, WireError
+from plumtree_quic.ids import NodeId
+from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.builtin_names import COMPARE_HANDLER, FETCH_HANDLER
+from plumtree_quic.messages.copies import Compare, Fetch
+from plumtree_quic.messages.groups import Process
+from plumtree_quic.messages.keepers import MAX_RANGES
+from plumtree_quic.node.keepers.holdings import Holdings
+from plumtree_quic.node.rpc.requests import OutgoingRequest, Requests
+from plumtree_quic.proto.keepers.declared import DeclaredGroup
+from plumtree_quic.proto.keepers.directory import Directory
+from plumtree_quic.proto.keepers.kept_group import CALL_TIMEOUT_S
+from plumtree_quic.proto.keepers.peers import Peer
+from plumtree_quic.store.contract import StoredBundle
+from plumtree_quic.wire import copies
+
+POLL_INTERVAL_S = 0.5
+INTERVAL_S = 5.0
+# How often whole records are read, which finds the jobs that this keeper has lost to corruption.
+FULL_INTERVAL_S = 300.0
+KEY_WAIT_S = 2.0
+KEY_POLL_INTERVAL_S = 0.01
+
+
+@attrs.define(eq=False, repr=False)
+class Comparisons:
+    """Run `compare` and `refill` in a task each."""
+
+    _driver: Driver
+    _requests: Requests
+    _directory: Directory
+    _holdings: Holdings
+
+    async def _call(self, peer: Peer, handler: str, payload: bytes) -> bytes:
+        request = OutgoingRequest(handler, payload, b"", CALL_TIMEOUT_S)
+        return await self._requests.request(peer.node_id, request)
+
+    # --- comparing --------------------------------------------------------------------------------
+
+    async def compare(self, declared: DeclaredGroup) -> None:
+        """Compare with the other keepers until canceled."""
+        peers = declared.peers
+        full_at = time.monotonic()
+        while True:
+            started_at = time.monotonic()
+            peers.live = {
+                process: peers.live.get(process) or Peer(node_id)
+                for process, node_id in self._instances().items()
+            }
+            if started_at >= full_at:
+                full_at = started_at + FULL_INTERVAL_S
+                for peer in peers.live.values():
+                    peer.start_over()
+            await asyncio.gather(*(self._read(declared, *each) for each in peers.live.items()))
+            now = time.monotonic()
+            declared.is_changed |= peers.on_compared(started_at, now)
+            while time.monotonic() < now + INTERVAL_S:
+                await asyncio.sleep(POLL_INTERVAL_S)
+                if any(each.awaits_comparison for each in self._directory.serving(declared)):
+                    break
+
+    def _instances(self) -> dict[Process, NodeId]:
+        driver = self._driver
+        return {
+            (each.key, each.epoch): each.node_id
+            for each in driver.members
+            if each.is_live and each.node_id != driver.node_id
+            if driver.streams.has_local_identity(each.node_id)
+        }
+
+    async def _read(self, declared: DeclaredGroup, process: Process, peer: Peer) -> None:
+        call = Compare(process[1], declared.name, declared.declaration.topics, peer.since)
+        with contextlib.suppress(PlumtreeError):  # a peer that keeps failing counts as missing
+            while True:
+                try:
+                    reply = await self._call(peer, COMPARE_HANDLER, copies.pack_compare(call))
+                finally:
+                    peer.page = None
+                page = copies.read_page(reply)
+                if call.start is None:
+                    call = call._replace(first_version=page.version)
+                self._holdings.flush()
+                for row in page.rows:
+                    peer.merge(declared, row)
+                if page.is_last:
+                    peer.finish(declared, page, call.first_version)
+                    return
+                start = (page.rows[-1].stream, page.rows[-1].last + 1)
+                if call.start is not None and start <= call.start:
+                    raise WireError("the pages of a record do not ascend")
+                call = call._replace(start=start)
+
+    # --- refilling --------------------------------------------------------------------------------
+
+    async def refill(self, declared: DeclaredGroup) -> None:
+        """Fetch the other keepers' pending and failed jobs until canceled."""
+        while True:
+            await asyncio.sleep(POLL_INTERVAL_S)
+            for process, peer in list(declared.peers.live.items()) if declared.is_loaded else ():
+                with contextlib.suppress(PlumtreeError):
+                    # Retries first, and then the oldest jobs.
+                    for stream in sorted(
+                        peer.lacking, key=lambda each: (each not in peer.retry_streams, each[1])
+                    ):
+                        await self._fetch(declared, process, peer, stream)
+                peer.close_retried(declared)
+
+    async def _fetch(
+        self, declared: DeclaredGroup, process: Process, peer: Peer, stream: Process
+    ) -> None:
+        holdings = self._holdings
+        outbox = holdings.outbox
+        assert outbox is not None
+        # A retry replaces a failed job, so it is copied even to a full outbox.
+        needs_room = stream not in peer.retry_streams
+        signer = b""
+        origin = None
+        wanted = Intervals()
+        while not (needs_room and outbox.declared_share >= 1):
+            if not wanted:
+                holdings.flush()
+                lacking = peer.lacking.outside(stream, [declared.seen, peer.tried])
+                if not (wanted := Intervals.of(islice(lacking, MAX_RANGES))):
+                    return
+            call = Fetch(process[1], stream, tuple(wanted.ranges()[:MAX_RANGES]), signer)
+            reply = copies.read_fetched(
+                await self._call(peer, FETCH_HANDLER, copies.pack_fetch(call))
+            )
+            if reply.head is not None and reply.signer != signer:
+                signer = reply.signer
+                origin = reply.head.origin
+                self._driver.trust.add_chain(reply.head.chain, time.monotonic())
+            elif reply.last < wanted.lowest:
+                raise WireError("a keeper has sent none of the requested jobs")
+            bundles = list(map(wire.parse_bundle, reply.bundles))
+            page = [StoredBundle(0, each, 0, origin) for each in bundles if origin is not None]
+            await self._take(declared, peer.node_id, page, needs_room=needs_room)
+            # Jobs that did not fit are requested again once there is room.
+            if needs_room and not outbox.has_room(1, 0):
+                return
+            peer.tried.add(stream, wanted.within(1, reply.last))
+            if bundles and bundles[-1].is_chunk:
+                wanted.add(*bundles[-1].chunk_range)
+            wanted.remove(1, reply.last)
+
+    async def _take(
+        self,
+        declared: DeclaredGroup,
+        sender: NodeId,
+        page: Sequence[StoredBundle],
+        *,
+        needs_room: bool,
+    ) -> None:
+        """Put the authentic bundles in the outbox, if their keys arrive, and wait for the disk."""
+        now = time.monotonic()
+        trust = self._driver.trust
+        keys = self._driver.key_client
+        page = [each for each in page if trust.verify(sender, each.bundle, each.origin, now, None)]
+        by_keys = {
+            (each.bundle.topic_key_ids, each.bundle.topics): each
+            for each in page
+            if each.bundle.topic_key_ids
+        }
+        for stored in filter(keys.fetch_for_replay, by_keys.values()):
+            keys.ask(sender, stored.bundle)
+        while time.monotonic() < now + KEY_WAIT_S and any(  # noqa: ASYNC110
+            map(keys.fetch_for_replay, by_keys.values())
+        ):
+            await asyncio.sleep(KEY_POLL_INTERVAL_S)
+        await self._holdings.add_fetched(declared, page, needs_room=needs_room)
