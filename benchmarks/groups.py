@@ -4,6 +4,8 @@
     python -m benchmarks.groups --systems plumtree-turbo,nats
     python -m benchmarks.groups --replicas 3 --concurrency 10 --messages 10000
     python -m benchmarks.groups --replicas 3 --concurrency 10 --messages 2500 --rate 500 --backlog 0
+    python -m benchmarks.groups --keepers confirm --messages 10000 --concurrency 100 --replicas 0 1
+    python -m benchmarks.groups --keepers refill --backlog 99000
 
 One process publishes messages of 100 B, and each replica's function waits 10 ms. CPU is per
 message, over all processes, including the NATS server. Core NATS keeps no copy of a message that it
@@ -14,12 +16,24 @@ in flight. By default, neither waits for fsync.
 
 The durable systems then recover a backlog: all replicas stop, the messages are published, and new
 replicas start, whose function returns at once. Times count from the launch of their processes.
+
+With --keepers, three named keepers have the stores, and the publisher has none:
+
+    confirm  Each job waits for `kept_by` with two copies, or for the acknowledgment of a JetStream
+             stream with three replicas on three servers, which also takes two. Rate and latency are
+             those of the confirmations. CPU includes the workers (--replicas), if there are any.
+             `--synchronous full` sets `sync_interval: always`, which needs nats-server 2.10.
+    refill   No replica runs. The backlog is published one job at a time, each followed by a message
+             on another topic. The keepers' CPU is measured once they are idle. Then the publisher
+             stops, and one keeper is killed and restarted without its store.
 """
 
 import argparse
 import array
 import asyncio
+import contextlib
 import time
+from collections.abc import AsyncIterator
 from functools import partial
 
 import attrs
@@ -34,7 +48,9 @@ from benchmarks.compare.run import (
     Process,
     Result,
     System,
+    identity,
     percentiles_us,
+    process_cpu_s,
     start,
     start_all,
     take_turns,
@@ -51,6 +67,11 @@ IN_FLIGHT = 500
 # The messages that are handled before an outage, so that the publisher knows the group.
 PRELUDE_COUNT = 100
 STORE_ROLES = {"publisher": ["publisher"], "all": ["publisher", "replica"]}
+KEEPER_ROLES = {f"keeper#{number}": "keeper" for number in range(3)}
+# Jobs that are published before the benchmark waits for every keeper to have them.
+FILL_STEP = 1_000
+# Six of the keepers' comparisons.
+IDLE_S = 30.0
 
 
 def with_options(system: System, **options: object) -> System:
@@ -89,7 +110,18 @@ DEFAULT_SYSTEMS = (
 )
 RIVALS = dict.fromkeys(
     ("plumtree-durable", "plumtree-declared"), ("plumtree-stored", "jetstream", "jetstream-push")
-)
+) | {"plumtree-keepers": ("jetstream-r3",)}
+KEEPER_SYSTEMS = {
+    "plumtree-keepers": attrs.evolve(
+        with_options(TURBO, durable=True, copies=2, stores=["keeper"]),
+        title=f"{TURBO.title}, three keepers with SQLite stores",
+    ),
+    "jetstream-r3": attrs.evolve(
+        with_options(JETSTREAM, stream_replicas=len(KEEPER_ROLES)),
+        title=f"{JETSTREAM.title}, three replicas, pull consumer",
+    ),
+}
+KEEPER_RUNS = {"confirm": list(KEEPER_SYSTEMS), "refill": ["plumtree-keepers"]}
 
 
 def configure(system: System, options: argparse.Namespace) -> System:
@@ -102,6 +134,19 @@ def configure(system: System, options: argparse.Namespace) -> System:
         "messages_max": max(100_000, 4 * options.messages, 4 * options.backlog),
     }
     return with_options(system, stores=STORE_ROLES[options.stores], store_options=store_options)
+
+
+def configure_keepers(system: System, options: argparse.Namespace) -> System:
+    system = with_options(system, work_s=WORK_S, concurrency=options.concurrency)
+    if system.module == "jetstream":
+        is_synced = options.synchronous == "full"
+        return with_options(system, window=options.in_flight, is_synced=is_synced)
+    # Without a replica, the jobs of all turns stay pending.
+    jobs = (
+        options.backlog if options.keepers == "refill" else (1 + options.repeats) * options.messages
+    )
+    store_options = {"synchronous": options.synchronous, "messages_max": max(100_000, jobs)}
+    return with_options(system, store_options=store_options)
 
 
 def roles_for(replicas: int) -> dict[str, str]:
@@ -194,6 +239,113 @@ async def recover(count: int, replicas: int, system: System) -> Result:
         return await measure(cluster, array.array("d", [launched_at] * count), cpu_before_s)
 
 
+@contextlib.asynccontextmanager
+async def start_replicated(system: System, replicas: int) -> AsyncIterator[Cluster]:
+    """Like `start`, with keepers if the system uses them. They count as its servers."""
+    roles = roles_for(replicas)
+    keeper_roles = KEEPER_ROLES if "copies" in system.options else {}
+    async with start(system, roles | keeper_roles) as cluster:
+        servers = cluster.servers + [each.pid for each in cluster.members[len(roles) :]]
+        yield attrs.evolve(cluster, members=cluster.members[: len(roles)], servers=servers)
+
+
+async def confirm(case: Case, in_flight: int, cluster: Cluster) -> Result:
+    """Measure confirmations. A job counts as lost if there are replicas and none handles it."""
+    publisher, *replicas = cluster.members
+    for each in replicas:
+        await each.call("expect", count=case.count)
+    await publisher.call("prepare", count=case.count, size=case.size)
+    cpu_before_s = cluster.cpu_s()
+    started_at = time.monotonic()
+    await publisher.call("confirm", in_flight=in_flight, rate=case.rate)
+    duration_s = time.monotonic() - started_at
+    busy_s = cluster.cpu_s() - cpu_before_s
+    if replicas:
+        await wait_until_handled(case.count, cluster)
+    await asyncio.sleep(TAIL_S)
+    spent_s = cluster.cpu_s() - cpu_before_s
+    handled = sum(map(any, zip(*[await cluster.times(each) for each in replicas], strict=True)))
+    return Result(
+        1e6 * spent_s / case.count,
+        case.count / duration_s,
+        *percentiles_us(await cluster.times(publisher)),
+        lost=case.count - handled if replicas else 0,
+        twice=await count_calls(case.count, replicas) - handled,
+        utilization=utilization(busy_s, duration_s),
+        missed_rate=int(case.is_rate_missed(duration_s)),
+    )
+
+
+async def wait_until_kept(count: int, keeper: Process) -> None:
+    """Wait until a keeper has `count` pending jobs. Give up after a minute without progress."""
+    most = 0
+    progress_at = time.monotonic()
+    while (pending := (await keeper.call("pending"))["pending"]) < count:
+        if pending > most:
+            most = pending
+            progress_at = time.monotonic()
+        elif time.monotonic() > progress_at + DELIVERY_TIMEOUT_S:
+            raise SystemExit(f"error: a keeper has only {pending:,} of {count:,} jobs")
+        await asyncio.sleep(POLL_INTERVAL_S)
+
+
+async def idle_cores(processes: list[Process]) -> float:
+    """Return the share of a core that the busiest process uses over IDLE_S."""
+    await asyncio.sleep(TAIL_S)
+    before = {each.pid: process_cpu_s(each.pid) for each in processes}
+    started_at = time.monotonic()
+    await asyncio.sleep(IDLE_S)
+    spent_s = max(process_cpu_s(pid) - cpu_s for pid, cpu_s in before.items())
+    return spent_s / (time.monotonic() - started_at)
+
+
+async def refill(count: int, system: System) -> None:
+    """Print the CPU use of idle keepers with `count` jobs, and the time to refill an empty one."""
+    # The first process is the seed, so it must be one that stays.
+    async with start(system, KEEPER_ROLES | roles_for(0)) as cluster:
+        *keepers, publisher = cluster.members
+        for first in range(0, count, FILL_STEP):
+            step = min(FILL_STEP, count - first)
+            await publisher.call("prepare", count=step, size=SIZE, first=first)
+            await publisher.call("interleave")
+            for each in keepers:
+                await wait_until_kept(first + step, each)
+        print(f"{count:,} jobs: an idle keeper uses {await idle_cores(keepers):.1%} of a core")
+
+        await cluster.members.pop().stop()
+        await cluster.members.pop().kill()
+        options = cluster.options | identity(list(KEEPER_ROLES)[-1])
+        for path in cluster.directory.glob(f"{options['name']}{options['instance']}.db*"):
+            path.unlink()
+        launched_at = time.monotonic()
+        empty = await Process.start(system, "keeper", options, cluster.supervisor)
+        cluster.members.append(empty)
+        await empty.receive()
+        await wait_until_kept(count, empty)
+        print(f"an empty keeper refilled in {time.monotonic() - launched_at:.1f} s")
+        print(f"afterward, an idle keeper uses {await idle_cores(cluster.members):.1%} of a core")
+
+
+async def compare_keepers(options: argparse.Namespace) -> None:
+    chosen = report.select(KEEPER_SYSTEMS, options)
+    systems = {name: configure_keepers(system, options) for name, system in chosen.items()}
+    if options.keepers == "refill":
+        for system in systems.values():
+            await refill(options.backlog, system)
+        return
+    output = report.Report(options, RIVALS)
+    case = Case(SIZE, options.messages, options.rate)
+    for replicas in options.replicas:
+        async with contextlib.AsyncExitStack() as stack:
+            clusters = {
+                name: await stack.enter_async_context(start_replicated(system, replicas))
+                for name, system in systems.items()
+            }
+            run = partial(confirm, case, options.in_flight)
+            turns = await take_turns(clusters, run, options.repeats)
+        output.add(f"{case}, in flight: {options.in_flight}, replicas: {replicas}", turns)
+
+
 async def compare(options: argparse.Namespace) -> None:
     output = report.Report(options, RIVALS)
     chosen = report.select(SYSTEMS, options)
@@ -222,10 +374,12 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    report.add_choices(parser, "--systems", SYSTEMS, DEFAULT_SYSTEMS)
+    report.add_choices(parser, "--systems", SYSTEMS | KEEPER_SYSTEMS, DEFAULT_SYSTEMS)
     report.add_options(parser, against="nats", repeats=3)
     add = parser.add_argument
-    add("--replicas", type=report.positive, nargs="+", default=[1, 3])
+    add("--keepers", choices=KEEPER_RUNS, help="measure named keepers instead")
+    add("--in-flight", type=report.positive, default=IN_FLIGHT, help="with --keepers confirm")
+    add("--replicas", type=int, nargs="+", default=[1, 3])
     add("--concurrency", type=report.positive, default=1)
     add("--messages", type=report.positive, default=600, help="per turn")
     add("--rate", type=report.positive, help="messages per second (default: full speed)")
@@ -235,9 +389,18 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
         "--synchronous",
         choices=("normal", "full"),
         default="normal",
-        help="with full, every SQLite commit waits for fsync; JetStream is not affected",
+        help="with full, SQLite waits for fsync, and so does JetStream with --keepers",
     )
+    parser.set_defaults(systems=None)
     options = parser.parse_args(arguments)
+    known = KEEPER_RUNS.get(options.keepers, SYSTEMS)
+    if options.systems is None:
+        options.systems = list(known) if options.keepers else DEFAULT_SYSTEMS.split(",")
+    if not set(options.systems) <= set(known):
+        parser.error(f"argument --systems: this measurement supports only {','.join(known)}")
+    fewest = 0 if options.keepers else 1
+    if min(options.replicas) < fewest:
+        parser.error(f"argument --replicas: {min(options.replicas)} is less than {fewest}")
     if options.backlog < 0:
         parser.error(f"argument --backlog: {options.backlog} is negative")
     return options
@@ -245,4 +408,5 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
 
 if __name__ == "__main__":
     with clean_exit():
-        asyncio.run(compare(parse_arguments()))
+        parsed = parse_arguments()
+        asyncio.run(compare_keepers(parsed) if parsed.keepers else compare(parsed))

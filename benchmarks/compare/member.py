@@ -147,6 +147,29 @@ async def publish_pipelined(
         return await publish(start_sending, payloads, rate)
 
 
+async def publish_confirmed(
+    confirm: Callable[[bytes], Awaitable[object]],
+    in_flight: int,
+    payloads: list[bytes],
+    rate: float | None,
+) -> array.array:
+    """Like `publish_pipelined`, but return the time that each confirmation took.
+
+    It counts from the due time, or at full speed from the start of the call.
+    """
+    called_at = {}
+    confirmed_at = {}
+
+    async def timed(payload: bytes) -> None:
+        called_at[payload] = time.monotonic()
+        await confirm(payload)
+        confirmed_at[payload] = time.monotonic()
+
+    due = await publish_pipelined(timed, in_flight, payloads, rate)
+    since = called_at if rate is None else dict(zip(payloads, due, strict=True))
+    return array.array("d", (confirmed_at[each] - since[each] for each in payloads))
+
+
 async def publish_batches(
     send_many: Callable[[list[bytes]], Awaitable[object]], payloads: list[bytes]
 ) -> array.array:
@@ -241,6 +264,14 @@ async def main(system: str, role: str, options: dict[str, Any]) -> None:
             case "publish":
                 times = await publish(member.send, payloads, **command)
                 reply(published=len(times))
+            case "confirm":
+                times = await publish_confirmed(member.confirm, payloads=payloads, **command)
+                reply(confirmed=len(times))
+            case "interleave":
+                await member.interleave(payloads)
+                reply(published=len(payloads))
+            case "pending":
+                reply(pending=member.pending())
             case "ask":
                 times = await send_requests(member.request, payloads, **command)
                 reply(asked=len(times))

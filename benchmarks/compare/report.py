@@ -18,6 +18,7 @@ MODULE_BY_OPTION = {
     "batch": "api/batches.py",
     "durable": "node/keepers/keeper.py",
     "declared": "node/keepers/outbox.py",
+    "copies": "node/keepers/copies.py",
 }
 
 Rivals = dict[str, tuple[str, ...]]
@@ -62,7 +63,7 @@ def add_options(parser: argparse.ArgumentParser, against: str, repeats: int) -> 
 
 
 def can_run(baseline: Path, system: System) -> bool:
-    """Older checkouts cannot read in batches, and have no durable or declared groups."""
+    """Older checkouts cannot read in batches, and lack some kinds of group."""
     return all(
         (baseline / "plumtree_quic" / module).exists()
         for option, module in MODULE_BY_OPTION.items()

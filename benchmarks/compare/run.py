@@ -17,7 +17,7 @@ from typing import TypeVar
 import attrs
 
 from benchmarks.compare import keys
-from benchmarks.compare.servers import server
+from benchmarks.compare.servers import jetstream_cluster, server
 from benchmarks.processes import Supervisor, read_line, supervise
 
 HERE = Path(__file__).parent
@@ -218,22 +218,31 @@ def python_of(system: System) -> str:
     return str(python)
 
 
+def identity(name: str) -> dict[str, str]:
+    """Return a member's options for NAME or NAME#INSTANCE."""
+    return dict(zip(("name", "instance"), name.split("#"), strict=False))
+
+
 @contextlib.asynccontextmanager
 async def start(system: System, roles: dict[str, str]) -> AsyncIterator[Cluster]:
-    """Run one process for each name in `roles`. The others connect to the first."""
+    """Run one process for each name in `roles`. The others connect to the first.
+
+    Names of the form NAME#INSTANCE share the certificate of NAME.
+    """
     with tempfile.TemporaryDirectory() as scratch:
         directory = Path(scratch)
-        make_keys(system, directory, list(roles))
-        async with (
-            server(system.module, directory) as (servers, server_options),
-            supervise() as supervisor,
-        ):
+        make_keys(system, directory, sorted({identity(name)["name"] for name in roles}))
+        if count := system.options.get("stream_replicas"):
+            brokers = jetstream_cluster(count, system.options["is_synced"], directory)
+        else:
+            brokers = server(system.module, directory)
+        async with brokers as (servers, server_options), supervise() as supervisor:
             for name, process in servers.items():
                 supervisor.watch(name, process)
             members: list[Process] = []
             options = server_options | {"certs": scratch}
             for name, role in roles.items():
-                member = await Process.start(system, role, options | {"name": name}, supervisor)
+                member = await Process.start(system, role, options | identity(name), supervisor)
                 members.append(member)
                 if len(members) == 1:
                     options |= await members[0].receive()

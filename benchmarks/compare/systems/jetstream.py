@@ -1,16 +1,20 @@
-"""NATS JetStream: a work queue on file storage, on one server, with mutual TLS.
+"""NATS JetStream: a work queue on file storage, with mutual TLS.
 
 The setup aims at throughput. Publishes are pipelined, and replicas do not wait for the server to
 confirm an acknowledgment. The server keeps its default of acknowledging a publish without fsync.
 
 Replicas share one durable consumer. NATS recommends a pull consumer, but a push consumer (the
 option "push") costs less CPU in nats-py, so both are measured.
+
+With the option "stream_replicas", that many servers replicate the stream, and "is_synced" makes
+them wait for fsync. The publisher connects to the stream's leader, which saves it a hop.
 """
 
 import asyncio
 import contextlib
+import time
 
-from nats.js import api
+from nats.js import api, errors
 from systems.nats import GROUP, SUBJECT, connect
 
 STREAM = "work"
@@ -20,6 +24,7 @@ PUSH_SUBJECT = "deliveries"
 BATCH_PER_CALL = 10
 # A fetch can hold the messages that it has until the batch is full, or for this long.
 FETCH_TIMEOUT_S = 0.5
+ELECTION_TIMEOUT_S = 60.0
 
 
 class Member:
@@ -31,8 +36,7 @@ class Member:
         self._is_stopping = False
 
     async def start(self):
-        self._client = await connect(self._options)
-        self._jetstream = self._client.jetstream(publish_async_max_pending=self._options["window"])
+        await self._connect(self._options["server"])
         if self._role == "publisher":
             await self._create_queue()
         elif self._options.get("push"):
@@ -43,13 +47,32 @@ class Member:
             await self._start_pulling()
         return self._options["server"]
 
+    async def _connect(self, server):
+        self._client = await connect(self._options | {"server": server})
+        self._jetstream = self._client.jetstream(publish_async_max_pending=self._options["window"])
+
+    async def _add_stream(self):
+        """Retry while a new cluster elects its leader and finds its peers."""
+        deadline = time.monotonic() + ELECTION_TIMEOUT_S
+        while True:
+            try:
+                return await self._jetstream.add_stream(
+                    name=STREAM,
+                    subjects=[SUBJECT],
+                    retention=api.RetentionPolicy.WORK_QUEUE,
+                    storage=api.StorageType.FILE,
+                    num_replicas=self._options.get("stream_replicas"),
+                )
+            except (TimeoutError, errors.APIError):
+                if time.monotonic() > deadline:
+                    raise
+            await asyncio.sleep(0.5)
+
     async def _create_queue(self):
-        await self._jetstream.add_stream(
-            name=STREAM,
-            subjects=[SUBJECT],
-            retention=api.RetentionPolicy.WORK_QUEUE,
-            storage=api.StorageType.FILE,
-        )
+        stream = await self._add_stream()
+        if "stream_replicas" in self._options:
+            await self._client.close()
+            await self._connect(self._options["servers"][stream.cluster.leader])
         config = api.ConsumerConfig(durable_name=GROUP, ack_policy=api.AckPolicy.EXPLICIT)
         if self._options.get("push"):
             config.deliver_subject = PUSH_SUBJECT
@@ -90,6 +113,10 @@ class Member:
 
     async def send(self, payload):
         await self._jetstream.publish_async(SUBJECT, payload)
+
+    async def confirm(self, payload):
+        acknowledgment = await self._jetstream.publish_async(SUBJECT, payload)
+        await acknowledgment
 
     async def stop(self):
         self._is_stopping = True

@@ -11,6 +11,8 @@ from plumtree_quic import Node, PlumtreeConfig, QuicConfig
 from plumtree_quic.net.udp import UdpSocket
 
 REPLY_S = 60.0
+JOBS = "jobs"
+KEEPERS = "/node/keeper"
 
 
 def protocol(engine, **settings):
@@ -49,6 +51,10 @@ class Member:
         self._on_message = on_message if role == "reader" else None
         if role == "publisher" and options.get("declared"):
             self._node.keep_for("workers", topics="**", replicas="/node/replica*")
+        if role == "keeper":
+            self._node.keep_for(
+                "workers", topics=JOBS, replicas="/node/replica*", publishers="/node/publisher"
+            )
         if role == "worker":
 
             @self._node.handler("return")
@@ -66,14 +72,19 @@ class Member:
             group = {"group": "workers", "replicas": "/node/replica*"}
             if options.get("durable"):
                 group["durable"] = True
+            topics = ()
+            if "copies" in options:
+                topics = (JOBS,)
+                group["keepers"] = KEEPERS
 
-            @self._node.subscriber(concurrency=options["concurrency"], **group)
+            @self._node.subscriber(*topics, concurrency=options["concurrency"], **group)
             async def work(message):
                 await asyncio.sleep(options["work_s"])
                 on_message(message.payload)
 
         self._seed = options.get("address")
         self._is_batched = options.get("batch", False)
+        self._copies = options.get("copies")
 
     async def start(self):
         await self._node.start()
@@ -102,6 +113,23 @@ class Member:
     def alternate_between(self, topics):
         cycle = itertools.cycle(topics)
         self.send = lambda payload: self._node.broadcast(payload, next(cycle))
+
+    async def confirm(self, payload):
+        receipt = await self._node.broadcast(payload, JOBS)
+        await receipt.kept_by(KEEPERS, group="workers", copies=self._copies, timeout=REPLY_S)
+
+    async def interleave(self, payloads):
+        """Publish each payload as a job, and then on another topic, each in its own bundle."""
+        for payload in payloads:
+            for topic in (JOBS, "other"):
+                await self._node.broadcast(payload, topic)
+                await asyncio.sleep(0)
+
+    def pending(self):
+        # Older releases lack this module.
+        from plumtree_quic.node.application import ApplicationStatus
+
+        return sum(group.pending for group in ApplicationStatus(self._node).kept_groups())
 
     async def send_many(self, payloads):
         await self._node.broadcast_many(payloads)
