@@ -362,10 +362,10 @@ class ReplyLost(TimedOut):
 
 
 class NotCovered(TimedOut):
-    """Too few members confirmed receipt of a message in time.
+    """Too few members confirmed receipt of a message in time. It may still be delivered.
 
     Attributes:
-        missing: the live members that have not confirmed it.
+        missing: the live members, or for `kept_by` the keepers, that have not confirmed it.
     """
 
     def __init__(self, said: str, missing: tuple[str, ...]) -> None:

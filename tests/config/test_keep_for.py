@@ -24,6 +24,11 @@ def test_entries_are_split(template):
     assert read(template.format(*ENTRIES)) == [BILLING, MAIL]
 
 
+def test_publishers_are_an_optional_fourth_part():
+    (entry,) = read(f"{ENTRIES[0]}:/node/web,/shop/*")
+    assert (entry.topics, entry.publishers) == (BILLING.topics, ("/node/web", "/shop/*"))
+
+
 def test_spaces_may_follow_commas():
     assert read("billing:/node/billing:charges, eu:refunds") == [BILLING]
 
@@ -37,6 +42,9 @@ def test_spaces_may_follow_commas():
         (":/node/billing:charges", "must be GROUP:REPLICAS:TOPICS"),
         ("billing:/node/billing:charges refunds", "topics with commas"),
         ("billing:/node/billing:charges,mail:/node/mail:emails", "separate groups with spaces"),
+        ("billing:/node/billing::/node/web", "must be GROUP:REPLICAS:TOPICS"),
+        ("billing:/node/billing:charges:/node/web,", "must be GROUP:REPLICAS:TOPICS"),
+        ("billing:/node/billing:charges:/node/web:/node/shop", "must be GROUP:REPLICAS:TOPICS"),
         ("billing:charges:/node/billing", "replicas come second"),
         ("billing:spiffe://shop/node/billing:charges", "without spiffe://"),
         ("billing:/node/billing:token=hunter2", "in code"),

@@ -3,9 +3,11 @@
 import os
 from pathlib import Path
 
+from plumtree_quic.messages import copies
+from plumtree_quic.messages.groups import ForwardedBundle
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.wire import build_bundle
-from tests.fuzz.targets import NullCipher
+from tests.fuzz.targets import COPIES_CODECS, OTHER, NullCipher
 from tests.rigs.handshakes import PKI
 from tests.rigs.wire_examples import (
     BARE_BUNDLE,
@@ -64,6 +66,18 @@ def seed_inputs(target: str) -> list[bytes]:
             ]  # fmt: skip
             each = [bytes((number & 3, len(body) - 1)) + body for number, body in enumerate(chosen)]
             return [*each, b"".join(each)]
+        case "copies":
+            stream, spans = (KEY_A, 7), ((1, 2), (5, 9))
+            row = copies.RecordRow(stream, 1, 9, True, spans, spans[:1], spans[1:], ())
+            messages = (
+                copies.Confirm(1, "billing", "charges", 7, spans),
+                copies.Verdict(spans[:1], spans[1:], "full"),
+                copies.Compare(1, "billing", ("charges", "pay.*"), 3, (stream, 5), 4),
+                copies.RecordPage(is_declared=True, has_same_topics=True, rows=(row,)),
+                copies.Fetch(1, stream, spans, b"key"),
+                copies.Fetched(9, b"key", ForwardedBundle(OTHER, (b"leaf",), b""), (BUNDLE.raw,)),
+            )
+            return [pack(each) for (_, pack), each in zip(COPIES_CODECS, messages, strict=True)]
     raise AssertionError(target)
 
 

@@ -32,6 +32,7 @@ from plumtree_quic.security.pki.identity import (
 from plumtree_quic.security.private.keyring import TopicKey
 from plumtree_quic.security.rules import is_in_audience
 from plumtree_quic.security.verifier import MessageVerifier
+from plumtree_quic.wire import copies as copies_wire
 from plumtree_quic.wire.keys import read_grant
 from tests.rigs import handshakes
 from tests.rigs.evil_quic import Initials, crypto_frame
@@ -213,6 +214,26 @@ def digest(data: bytes) -> None:
         core.advance(now)
 
 
+COPIES_CODECS = (
+    (copies_wire.read_confirm, copies_wire.pack_confirm),
+    (copies_wire.read_verdict, copies_wire.pack_verdict),
+    (copies_wire.read_compare, copies_wire.pack_compare),
+    (copies_wire.read_page, copies_wire.pack_page),
+    (copies_wire.read_fetch, copies_wire.pack_fetch),
+    (copies_wire.read_fetched, copies_wire.pack_fetched),
+)
+
+
+def copies(data: bytes) -> None:
+    """Fuzz the calls that confirm, compare and fetch jobs, and their replies."""
+    for read, pack in COPIES_CODECS:
+        try:
+            message = read(data)
+        except WireError:
+            continue
+        assert read(pack(message)) == message
+
+
 TARGETS = {
     "tls": tls,
     "frame": frame,
@@ -220,6 +241,7 @@ TARGETS = {
     "sealed": sealed,
     "record": record,
     "digest": digest,
+    "copies": copies,
 }
 
 __all__ = ["TARGETS"]

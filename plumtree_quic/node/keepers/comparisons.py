@@ -125,13 +125,18 @@ class Comparisons:
     ) -> None:
         holdings = self._holdings
         outbox = holdings.outbox
+        intake = holdings.intake
         assert outbox is not None
+        assert intake is not None
         # A retry replaces a failed job, so it is copied even to a full outbox.
         needs_room = stream not in peer.retry_streams
         signer = b""
         origin = None
         wanted = Intervals()
-        while not (needs_room and outbox.declared_share >= 1):
+        while True:
+            is_amid_chunks = bool(wanted) and intake.waiting.inside(stream, [(wanted.lowest,) * 2])
+            if needs_room and outbox.declared_share >= 1 and not is_amid_chunks:
+                return
             if not wanted:
                 holdings.flush()
                 lacking = peer.lacking.outside(stream, [declared.seen, peer.tried])
@@ -150,10 +155,8 @@ class Comparisons:
             bundles = list(map(wire.parse_bundle, reply.bundles))
             page = [StoredBundle(0, each, 0, origin) for each in bundles if origin is not None]
             await self._take(declared, peer.node_id, page, needs_room=needs_room)
-            # Jobs that did not fit are requested again once there is room.
-            if needs_room and not outbox.has_room(1, 0):
-                return
-            peer.tried.add(stream, wanted.within(1, reply.last))
+            if outbox.declared_share < 1 or not needs_room:  # else they may only lack room
+                peer.tried.add(stream, wanted.within(1, reply.last))
             if bundles and bundles[-1].is_chunk:
                 wanted.add(*bundles[-1].chunk_range)
             wanted.remove(1, reply.last)

@@ -87,6 +87,13 @@ class Directory:
         served = [each.ledger for each in self.serving(declared) if each.replicas]
         return not served or any(each.shape.is_named for each in served)
 
+    def has_moved(self, declared: DeclaredGroup) -> bool:
+        """Whether a publisher has no jobs left for a group, which named keepers now declare."""
+        if declared.is_shared or declared.pending or declared.failed or not declared.is_loaded:
+            return False
+        copiers = self.copiers.get(declared.name, ())
+        return any(ledger.names(each) for ledger in declared.ledgers for each in copiers)
+
     def is_greeting(self, declared: DeclaredGroup) -> bool:
         """Whether a replica of a declared group has yet to get a ledger."""
         return any(

@@ -129,7 +129,7 @@ class Peers:
     """The other keepers of a shared group.
 
     Attributes:
-        known: those that have had this keeper's jobs. They are saved with the record.
+        known: those that should have this keeper's jobs. They are saved with the record.
         live: the other running instances of this keeper's identity.
         missing: the known ones that have not had the jobs for MISSING_S.
         uncopied_count: how many of their jobs are overdue here.
@@ -165,12 +165,12 @@ class Peers:
         for peer in self.live.values():
             uncopied.merge((stream, seqs.ranges()) for stream, seqs in (peer.overdue or {}).items())
         self.uncopied_count = sum(size_of(each.ranges()) for each in uncopied.values())
-        current = {
-            each.node_id for each in self.live.values() if each.page and each.page.has_copies
-        }
-        new = current - self.known
-        absent = self.known - {each.node_id for each in self.live.values()}
-        # A new keeper replaces the one that has been absent longest.
+        pages = {each.node_id: each.page for each in self.live.values()}
+        sharing = {at for at, page in pages.items() if page and page.has_same_topics}
+        current = {at for at, page in pages.items() if page and page.has_copies}
+        absent = self.known - pages.keys()
+        # Once it has the jobs, a new keeper replaces the one that has been absent longest.
+        new = (current if absent else sharing) - self.known
         replaced = sorted(absent, key=lambda each: (self._behind_since.get(each, now), each))
         self.known = (self.known | new).difference(replaced[: len(new)])
         self._behind_since = {at: self._behind_since.get(at, now) for at in self.known - current}
