@@ -101,6 +101,35 @@ async def test_durable_group_recovers_its_backlog():
     assert result.lost == 0
 
 
+def keeper_systems(*arguments):
+    options = groups.parse_arguments(["--keepers", "confirm", *arguments])
+    return [groups.configure_keepers(each, options) for each in groups.KEEPER_SYSTEMS.values()]
+
+
+@pytest.mark.parametrize(("synchronous", "is_synced"), [("normal", False), ("full", True)])
+def test_keepers_and_jetstream_have_the_same_fsync_setting(synchronous, is_synced):
+    ours, theirs = keeper_systems("--synchronous", synchronous)
+    assert ours.options["store_options"]["synchronous"] == synchronous
+    assert theirs.options["is_synced"] == is_synced
+
+
+@pytest.mark.slow
+async def test_confirmed_jobs_are_handled(monkeypatch):
+    monkeypatch.setattr(groups, "TAIL_S", 0)
+    system = groups.with_options(keeper_systems()[0], engine="aioquic")
+    async with groups.start_replicated(system, 1) as cluster:
+        result = await groups.confirm(run.Case(groups.SIZE, 20), 5, cluster)
+    assert result.lost == 0
+
+
+@pytest.mark.slow
+async def test_empty_keeper_refills(monkeypatch, capsys):
+    monkeypatch.setattr(groups, "TAIL_S", 0)
+    monkeypatch.setattr(groups, "IDLE_S", 0.01)
+    await groups.refill(20, groups.with_options(keeper_systems()[0], engine="aioquic"))
+    assert "an empty keeper refilled" in capsys.readouterr().out
+
+
 def test_baseline_runs_only_the_groups_that_it_has(tmp_path):
     (keepers := tmp_path / "plumtree_quic/node/keepers").mkdir(parents=True)
     (keepers / "keeper.py").touch()
