@@ -37,6 +37,7 @@ class _Unit:
 
     groups: dict[str, DeclaredGroup] = attrs.field(factory=dict)
     firsts: set[int] = attrs.field(factory=set)
+    key_ids: set[bytes] = attrs.field(factory=set)  # of the topics that have jobs
     index: TopicIndex = attrs.field(factory=SeqSets)
     ticket: int = 0
     expires_at: float = 0.0
@@ -86,6 +87,9 @@ class Intake:
             self.waiting.add(stream, [span])
             self.refused.remove(stream, [span])
         unit.groups.update((each.name, each) for each in groups)
+        for topic, key_id in zip(bundle.topics, bundle.topic_key_ids, strict=False):
+            if any(each.is_job(topic) for each in groups):
+                unit.key_ids.add(key_id)
         return ""
 
     def _refusal(
@@ -116,9 +120,8 @@ class Intake:
         key = _key_of(bundle)
         unit = self._units[key]
         self._archive.index(bundle, unit.index)
-        if len(unit.firsts) == bundle.chunk_count and self._outbox.is_complete(
-            key[0], bundle.first
-        ):
+        has_keys = all(self._outbox.keys.has_key(key[0], each) for each in unit.key_ids)
+        if has_keys and len(unit.firsts) == bundle.chunk_count:
             unit.ticket = max(unit.ticket, self._outbox.keys.last_ticket)
             self._complete[key] = unit
 
@@ -130,7 +133,7 @@ class Intake:
             index[stream, bundle.topics[0]].add(span[0], span[0])
         else:
             self._archive.index(bundle, index)
-        for declared in groups:
+        for declared in dict.fromkeys(groups):
             jobs = (seqs for (_, topic), seqs in index.items() if declared.is_job(topic))
             count = sum(size_of(self.refused.missing(stream, each.ranges())) for each in jobs)
             declared.on_refused(reason, time.monotonic(), count)

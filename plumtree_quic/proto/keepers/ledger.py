@@ -105,9 +105,7 @@ class Ledger:
     def is_refilled(self, stream: Process, ranges: Sequence[Range]) -> bool:
         """Whether other keepers account for messages that gossip has not delivered."""
         declared = self.declared
-        if declared is None or not (declared.is_shared and ranges):
-            return False
-        if set(self.shape.topics) != set(declared.declaration.topics):
+        if declared is None or not (declared.is_shared and ranges and declared.has_topics_of(self)):
             return False
         for sets in (declared.seen, *(each.lacking for each in declared.peers.live.values())):
             ranges = sets.missing(stream, ranges)

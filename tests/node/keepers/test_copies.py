@@ -356,6 +356,59 @@ async def test_row_that_has_lost_its_key_is_fetched_again(private):
         assert vault.missing == []
 
 
+@virtual
+async def test_corrupt_record_deletes_no_confirmed_job():
+    async with cluster(0) as net:
+        vault = await Vault(net).open_all("a")
+        await vault.confirm(5, copies=1)
+        net.crash(vault.web)
+        await asyncio.sleep(400)
+        await vault.keepers.pop("a").shutdown()
+        vault.disks["a"].put_outbox_value("declared g", b"")
+        await vault.keeper("a")
+        await vault.add(1)
+        await asyncio.sleep(15)
+        assert vault.missing == []
+
+
+@virtual
+async def test_job_can_share_a_bundle_with_a_topic_that_keepers_cannot_read(tmp_path):
+    more = '[[allow]]\nidentities = ["/node/hr"]\nmay = ["read"]\ntopics = ["hr.**"]\n'
+    (path := tmp_path / "policy.toml").write_text(policy_text(["billing", "keeper"], more))
+    async with cluster(0, policy=path) as net:
+        vault = await open_private(net)
+        for _ in range(3):
+            await vault.web.broadcast(b"secret", "hr.audit")
+            await vault.confirm(1, copies=3)
+        net.crash(vault.web)
+        await asyncio.sleep(400)
+        await vault.keeper("d", topics="pay.orders")
+        await asyncio.sleep(15)
+        vault.kill("a", "b", "c")
+        await vault.keeper("d", topics="pay.orders")
+        await asyncio.sleep(15)
+        await vault.add(1)
+        await asyncio.sleep(30)
+        assert vault.missing == []
+
+
+@virtual
+async def test_removed_publisher_gets_no_room_at_a_later_restart():
+    async with cluster(0) as net:
+        vault = await Vault(net).open_all("a")
+        await vault.add(1)
+        await vault.confirm(1, copies=1)
+        await asyncio.sleep(5)
+        await vault.stop()
+        await vault.keeper("a", publishers="/node/shop")
+        await asyncio.sleep(5)
+        await vault.publish(10)
+        await asyncio.sleep(5)
+        keeper = await vault.keeper("a", publishers="/node/shop")
+        await asyncio.sleep(5)
+        assert keeper.stats()["outbox_messages"] == 0
+
+
 # --- comparing ------------------------------------------------------------------------------------
 
 
@@ -486,6 +539,22 @@ async def test_topics_that_changed_without_publishers_close_no_job():
         await vault.keeper("c", topics=both)
         await asyncio.sleep(20)
         assert vault.counts("pending") == [1, 1]
+
+
+@virtual
+async def test_comparison_leaves_undeclared_topics_of_the_group_pending():
+    async with cluster(0) as net:
+        vault = await Vault(net, topic=["orders", "refunds"]).open_all()
+        await vault.add(1)
+        await asyncio.sleep(5)
+        await vault.stop()
+        await vault.publish(5, topic="refunds")
+        await asyncio.sleep(1)
+        net.crash(vault.web)
+        await asyncio.sleep(400)
+        await vault.add(1)
+        await asyncio.sleep(15)
+        assert vault.missing == []
 
 
 @virtual
