@@ -16,6 +16,18 @@ from plumtree_quic.proto.membership.members import MAX_EPOCH_SKEW_MS
 
 # Smaller wall clock steps are within the clock skew that signatures tolerate.
 MIN_CLOCK_STEP_S = 60.0
+MAX_EPOCH_STEP_MS = 1_000
+
+
+def epoch_after(previous: int, clock_epoch: int) -> int:
+    """Return an epoch above `previous`, for a process whose clock has given it `clock_epoch`.
+
+    The step depends on the clock, because two processes can both take `previous` for the last
+    epoch. With the same one, the messages of the second would count as duplicates.
+    """
+    if clock_epoch > previous:
+        return clock_epoch
+    return previous + 1 + (previous - clock_epoch) % MAX_EPOCH_STEP_MS
 
 
 @attrs.define(eq=False, repr=False)

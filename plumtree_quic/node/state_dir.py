@@ -28,6 +28,7 @@ from plumtree_quic import system
 from plumtree_quic.api.members import Member
 from plumtree_quic.concurrency.threads import in_thread
 from plumtree_quic.config.addresses import parse_address
+from plumtree_quic.driver.epochs import epoch_after
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.signed import MemberState
@@ -183,7 +184,7 @@ class StateDir:
         return ConfigError(f"state_dir {str(self.path)!r} cannot be used: {error.strerror}; {hint}")
 
     def begin_epoch(self, epoch: int) -> int:
-        """Save and return `epoch`, or the previous epoch plus 1 if that is higher.
+        """Save and return `epoch`, or a higher one if the previous epoch was not lower.
 
         A saved epoch that is too far in the future is discarded, because peers would reject it. If
         the saved epoch was right and the clock is wrong, the node learns its previous epoch from
@@ -193,7 +194,7 @@ class StateDir:
         warn_if_writable(self.path)
         saved_epoch = read_epoch(self.path)
         if saved_epoch is not None and saved_epoch <= epoch + MAX_EPOCH_SKEW_MS:
-            epoch = max(epoch, saved_epoch + 1)
+            epoch = epoch_after(saved_epoch, epoch)
         try:
             write_atomically(self._epoch_path, str(epoch).encode())
         except OSError as error:

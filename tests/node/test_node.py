@@ -21,6 +21,7 @@ from plumtree_quic import (
     testing,
 )
 from plumtree_quic.config.addresses import parse_address
+from plumtree_quic.driver.epochs import MAX_EPOCH_STEP_MS
 from plumtree_quic.ids import member_key
 from plumtree_quic.proto.effects import MemberFailed, MemberJoined
 from tests.rigs import inside
@@ -252,7 +253,7 @@ async def test_epoch_increases_on_restart_even_if_the_clock_went_back(pki, tmp_p
         first = (await a.broadcast(b"x")).id.epoch
     (tmp_path / "epoch").write_text(str(first + 10_000_000))
     async with node(pki, "a", state_dir=tmp_path) as a:
-        assert (await a.broadcast(b"x")).id.epoch == first + 10_000_001
+        assert 0 < (await a.broadcast(b"x")).id.epoch - (first + 10_000_000) <= MAX_EPOCH_STEP_MS
 
 
 @one_engine
