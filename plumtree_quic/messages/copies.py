@@ -79,22 +79,29 @@ class RecordPage(NamedTuple):
 
 
 class Fetch(NamedTuple):
-    """Asks another keeper for jobs. The caller has the certificate chain of the key `signer`."""
+    """Asks another keeper for jobs.
+
+    The caller has the certificate chain of the key `signer`, and `offset` bytes of the first
+    bundle.
+    """
 
     receiver_epoch: int
     stream: Process
     ranges: tuple[Range, ...]
     signer: bytes
+    offset: int = 0
 
 
 class Fetched(NamedTuple):
     """The reply to `Fetch`, which covers the messages up to `last`.
 
     It has either `bundles`, or in `head` the origin and chain of the next one's `signer`, because a
-    chain and a bundle may not fit in one frame.
+    chain and a bundle may not fit in one frame. If `is_partial`, it has only the beginning of the
+    bundle that follows `last`.
     """
 
     last: int
     signer: bytes
     head: ForwardedBundle | None = None
     bundles: tuple[bytes, ...] = ()
+    is_partial: bool = False

@@ -17,7 +17,7 @@ from plumtree_quic.errors import PlumtreeError, WireError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.builtin_names import COMPARE_HANDLER, FETCH_HANDLER
-from plumtree_quic.messages.copies import Compare, Fetch
+from plumtree_quic.messages.copies import Compare, Fetch, Fetched
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keepers import MAX_RANGES
 from plumtree_quic.node.keepers.holdings import Holdings
@@ -85,13 +85,12 @@ class Comparisons:
 
     async def _read(self, declared: DeclaredGroup, process: Process, peer: Peer) -> None:
         call = Compare(process[1], declared.name, declared.declaration.topics, peer.since)
-        with contextlib.suppress(PlumtreeError):  # a peer that keeps failing counts as missing
+        try:
             while True:
-                try:
-                    reply = await self._call(peer, COMPARE_HANDLER, copies.pack_compare(call))
-                finally:
-                    peer.page = None
+                reply = await self._call(peer, COMPARE_HANDLER, copies.pack_compare(call))
                 page = copies.read_page(reply)
+                peer.page = None
+                peer.is_answering = True
                 if call.start is None:
                     call = call._replace(first_version=page.version)
                 self._holdings.flush()
@@ -104,6 +103,9 @@ class Comparisons:
                 if call.start is not None and start <= call.start:
                     raise WireError("the pages of a record do not ascend")
                 call = call._replace(start=start)
+        except PlumtreeError:
+            peer.page = None  # if this lasts, the peer counts as missing
+            peer.is_answering = False
 
     # --- refilling --------------------------------------------------------------------------------
 
@@ -112,12 +114,14 @@ class Comparisons:
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
             for process, peer in list(declared.peers.live.items()) if declared.is_loaded else ():
-                with contextlib.suppress(PlumtreeError):
-                    # Retries first, and then the oldest jobs.
-                    for stream in sorted(
-                        peer.lacking, key=lambda each: (each not in peer.retry_streams, each[1])
-                    ):
-                        await self._fetch(declared, process, peer, stream)
+                # Retries first, and then the oldest jobs.
+                for stream in sorted(
+                    peer.lacking, key=lambda at: (at not in peer.retry_streams, at[1])
+                ):
+                    # While a peer fails comparisons, each call could take its whole timeout.
+                    if declared.peers.live.get(process) is peer and peer.is_answering:
+                        with contextlib.suppress(PlumtreeError):
+                            await self._fetch(declared, process, peer, stream)
                 peer.close_retried(declared)
 
     async def _fetch(
@@ -143,9 +147,7 @@ class Comparisons:
                 if not (wanted := Intervals.of(islice(lacking, MAX_RANGES))):
                     return
             call = Fetch(process[1], stream, tuple(wanted.ranges()[:MAX_RANGES]), signer)
-            reply = copies.read_fetched(
-                await self._call(peer, FETCH_HANDLER, copies.pack_fetch(call))
-            )
+            reply = await self._request(peer, call)
             if reply.head is not None and reply.signer != signer:
                 signer = reply.signer
                 origin = reply.head.origin
@@ -160,6 +162,16 @@ class Comparisons:
             if bundles and bundles[-1].is_chunk:
                 wanted.add(*bundles[-1].chunk_range)
             wanted.remove(1, reply.last)
+
+    async def _request(self, peer: Peer, call: Fetch) -> Fetched:
+        """The largest bundles take two calls."""
+        reply = copies.read_fetched(await self._call(peer, FETCH_HANDLER, copies.pack_fetch(call)))
+        if not reply.is_partial or call.offset:
+            return reply
+        beginning = b"".join(reply.bundles)
+        seq = next((max(at[0], reply.last + 1) for at in call.ranges if at[1] > reply.last), 1)
+        rest = await self._request(peer, call._replace(ranges=((seq, seq),), offset=len(beginning)))
+        return rest._replace(bundles=tuple(beginning + each for each in rest.bundles[:1]))
 
     async def _take(
         self,

@@ -71,6 +71,7 @@ class Peer:
     node_id: NodeId
     since: int = 0
     page: RecordPage | None = None
+    is_answering: bool = False
     lacking: SeqSets[Process] = attrs.field(factory=SeqSets)
     retry_streams: set[Process] = attrs.field(factory=set)
     overdue: SeqSets[Process] | None = None

@@ -174,7 +174,7 @@ async def test_headers_that_leave_no_room_for_a_retry_are_not_confirmed():
     async with cluster(0) as net:
         vault = await Vault(net).open_all("ab")
         receipt = await vault.web.broadcast(b"0", "orders", headers={"a": "x" * 1_000})
-        assert "may still run, but its headers are 1003 bytes" in await vault.refusal(receipt)
+        assert (await vault.refusal(receipt)).startswith("the job's headers are 1003 bytes")
         receipt = await vault.web.broadcast(b"0", "orders", headers={"a": "x" * 900})
         assert await vault.refusal(receipt) == ""
 
@@ -303,6 +303,20 @@ async def test_small_keeper_counts_what_it_cannot_copy_and_fills_up_later():
         await asyncio.sleep(30)
         assert vault.counts("pending") == vault.counts("uncopied") == [0, 0, 0]
         assert (vault.missing, vault.repeats) == ([], 0)
+
+
+@virtual
+async def test_replacement_copies_the_largest_bundles():
+    async with cluster(0) as net:
+        vault = await Vault(net).open_all("a")
+        noise = random.Random(1).randbytes(65_536)
+        for size in (10, 59_700, 59_800, 60_000, 65_400, 65_536, 10):
+            receipt = await vault.web.broadcast(noise[:size], "orders")
+            await receipt.kept_by(KEEPER, group="g", copies=1)
+        await asyncio.sleep(400)
+        await vault.keeper("b")
+        await asyncio.sleep(15)
+        assert vault.counts("pending") == [7, 7]
 
 
 @virtual
