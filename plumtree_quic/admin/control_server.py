@@ -260,6 +260,10 @@ class ControlServer:
                 return _reload(node)
             case "forget_group":
                 return _forget_group(node, request.get("group", ""), permissions)
+            case "forget_keeper":
+                permissions.check_owner("forgetting a keeper")
+                await node.forget_keeper(request.get("group", ""), request.get("instance", ""))
+                return {}
             case "drain":
                 # "acknowledged" is whether the peers confirmed receipt of all pending messages.
                 return {"acknowledged": await node.drain()}

@@ -1,4 +1,4 @@
-"""`publish`, `subscribe`, `describe`, `reload`, `forget-group`, `drain`, `leave` and `wait`.
+"""`publish`, `subscribe`, `describe`, `reload`, `forget-*`, `drain`, `leave` and `wait`.
 
 These commands act on a running node by sending JSON requests to the control socket in its state
 directory (admin/control_server.py). The read-only commands are in status.py and top.py.
@@ -289,6 +289,28 @@ def forget_group(state_dir: str, as_json: bool, group: str) -> None:
         click.echo(
             f"note: the instance in {directory} was not changed; run this there too", err=True
         )
+
+
+@click.command("forget-keeper")
+@state_dir_option
+@json_option
+@click.argument("group")
+@click.argument("instance")
+def forget_keeper(state_dir: str, as_json: bool, group: str, instance: str) -> None:
+    """Stop expecting INSTANCE, a keeper of GROUP that you have removed for good.
+
+    INSTANCE is the part of the keeper's ID after '#'. Stop that keeper, then run this on each
+    remaining one, whose health otherwise stays degraded. No jobs are deleted. Only the node's own
+    user and root may do it.
+
+    Exits with 1 if the node does not know such a keeper.
+    """
+    from plumtree_quic.api.work import check_group_name  # slow to import
+
+    request = {"op": "forget_keeper", "group": check_group_name(group), "instance": instance}
+    send_request(socket_path(state_dir), request)
+    summary = f"forgot keeper {instance!r} of group {group!r}; run this on each remaining keeper"
+    click.echo(json.dumps({"forgotten": instance}) if as_json else summary)
 
 
 @click.command()

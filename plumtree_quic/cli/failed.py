@@ -50,7 +50,8 @@ def failed(
     With '-' as the ID, the command reads the first word of each line of stdin.
 
     Publishers keep the jobs, so run this on each publisher's host. It covers all running instances
-    that share the state directory.
+    that share the state directory. If the group's keepers declare publishers, run it on one keeper
+    only: each lists all jobs, and a retry on two of them can run a job twice.
 
     Exits with 1 if the group or an ID is unknown, in which case nothing is changed, or if an
     instance does not respond.

@@ -47,6 +47,10 @@ COMMANDS: dict[str, tuple[str, str]] = {
         "plumtree_quic.cli.control:forget_group",
         "Retire a durable group and delete its jobs.",
     ),
+    "forget-keeper": (
+        "plumtree_quic.cli.control:forget_keeper",
+        "Remove a departed keeper from a group.",
+    ),
     "drain": ("plumtree_quic.cli.control:drain", "Stop publishing and flush pending messages."),
     "leave": ("plumtree_quic.cli.control:leave", "Shut down a node gracefully."),
     "cluster": ("plumtree_quic.cli.bench.cluster:cluster", "Benchmark a local cluster."),
@@ -62,7 +66,15 @@ SECTIONS = {
     # Scripts find the list of commands by this heading.
     "Commands": ("node", "publish", "subscribe", "request", "replay", "failed", "map"),
     "Monitor and troubleshoot": ("status", "top", "members", "peers", "tree", "config", "connect"),
-    "Manage a running node": ("wait", "describe", "reload", "forget-group", "drain", "leave"),
+    "Manage a running node": (
+        "wait",
+        "describe",
+        "reload",
+        "forget-group",
+        "forget-keeper",
+        "drain",
+        "leave",
+    ),
     "Certificates and authorization": ("certs", "policy"),
     "Benchmarks and simulation": ("cluster", "cluster-member", "sim"),
 }

@@ -18,6 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from enum import Enum
 from functools import partial
 from importlib.util import find_spec
+from itertools import chain
 from pathlib import Path
 
 import attrs
@@ -42,8 +43,9 @@ from plumtree_quic.config.addresses import (
     numeric_address,
     parse_address,
 )
-from plumtree_quic.config.keep_for import parse_keep_for
+from plumtree_quic.config.keep_for import KeepFor, parse_keep_for
 from plumtree_quic.config.pattern_lint import lint_subscription
+from plumtree_quic.config.patterns import PatternTree, compile_patterns
 from plumtree_quic.config.textfiles import read_text
 from plumtree_quic.driver.private.storage import private_topics_error
 from plumtree_quic.errors import (
@@ -63,6 +65,7 @@ from plumtree_quic.net.udp import SOCKET_BUFFER_BYTES, open_socket, reaches_sock
 from plumtree_quic.node import Node
 from plumtree_quic.node.expiry import ca_expiries, crl_expiries
 from plumtree_quic.node.instance import bind_first_free, is_address_in_use
+from plumtree_quic.node.keepers.declarations import check_own_disk
 from plumtree_quic.node.state_dir import ClusterId, missing_parents, read_epoch
 from plumtree_quic.node.state_dir_cluster import check_cluster
 from plumtree_quic.node.state_dir_permissions import writable_by_others
@@ -78,6 +81,7 @@ from plumtree_quic.security.pki.credentials import (
 from plumtree_quic.security.pki.identity import OWN_IDENTITY
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.policy_file import MAX_POLICY_BYTES
+from plumtree_quic.security.rules import Rule
 from plumtree_quic.store.hints import write_error_hint
 from plumtree_quic.store.sqlite_schema import verify_file
 
@@ -124,7 +128,7 @@ def run_checks(settings: Settings, timeout_s: float = 5.0) -> Iterator[Finding]:
     if credentials is not None:
         yield from _check_node_settings(settings)
         if settings.node.policy is not None:
-            yield from _check_policy(settings.node.policy, settings.config, credentials)
+            yield from _check_policy(settings.node.policy, settings, credentials)
     yield from _check_optional_packages(settings)
     yield from _check_tracing(settings)
     own_pids = [] if credentials is None else list(_find_own_pids(settings.node, credentials))
@@ -276,25 +280,38 @@ def _check_node_settings(settings: Settings) -> Iterator[Finding]:
 def _check_keep_for(settings: Settings) -> Iterator[Finding]:
     """Spell out each declaration, because a mistyped topic would silently keep nothing."""
     storage = settings.config.storage
-    for each in parse_keep_for(settings.node.keep_for):
+    declarations = parse_keep_for(settings.node.keep_for)
+    for each in declarations:
         yield from (_warning_from_text("keep_for", text) for text in lint_subscription(each.topics))
         message = (
             f"messages on {', '.join(each.topics)} are kept until group {each.group} of "
             f"{', '.join(each.replicas)} handles them; the outbox holds {storage.max_messages:,} "
             f"messages or {storage.max_bytes / 1e6:,.0f} MB"
         )
+        if each.publishers:
+            message += f"; this keeper keeps and confirms the jobs of {', '.join(each.publishers)}"
         yield _passed("keep_for", escape(message))
+    if settings.node.state_dir is not None and any(each.publishers for each in declarations):
+        try:
+            check_own_disk(settings.node.instance, Path(settings.node.state_dir))
+        except ConfigError as error:
+            yield _failure_from_error("keep_for", error)
 
 
-def _check_policy(file: str, config: PlumtreeConfig, credentials: Credentials) -> Iterator[Finding]:
+def _check_policy(file: str, settings: Settings, credentials: Credentials) -> Iterator[Finding]:
     """Warn of likely mistakes in the policy. Syntax errors are left to `_check_node_settings`."""
     try:
         text = read_text(Path(file), MAX_POLICY_BYTES)
         policy = Policy.from_toml(text, file, credentials.node_id)
+        declarations = parse_keep_for(settings.node.keep_for)
     except ConfigError:
         return
     yield from (_warning_from_text("policy", warning) for warning in policy.warnings)
-    if policy.private_topics and (error := private_topics_error(None, signs=config.sign == "all")):
+    for each in declarations:
+        if each.publishers:
+            yield from _check_keeper_permissions(policy, credentials.node_id, each)
+    signs = settings.config.sign == "all"
+    if policy.private_topics and (error := private_topics_error(None, signs=signs)):
         message = f"{file} lists private_topics, but {error}"
         yield Finding("policy", Severity.FAILURE, message, "remove the sign setting")
     now = datetime.datetime.now(datetime.UTC)
@@ -314,6 +331,30 @@ def _check_policy(file: str, config: PlumtreeConfig, credentials: Credentials) -
                 f"{file} denies certificates issued by {issuer!a}, but no known CA has that name",
                 "check the issuer of a denied certificate: `openssl x509 -noout -issuer -in FILE`",
             )
+
+
+def _check_keeper_permissions(policy: Policy, keeper: NodeId, kept: KeepFor) -> Iterator[Finding]:
+    """Check that the policy lets a keeper hold and retry the jobs of other publishers."""
+
+    def topics_of(rules: tuple[Rule, ...], action: str) -> PatternTree[bool]:
+        topics = (rule.topics for rule in rules if rule.concerns(keeper, action, None))
+        return compile_patterns(chain(*(["**"] if each is None else each for each in topics)))
+
+    def lacks(action: str, pattern: str) -> bool:
+        is_allowed = topics_of(policy.allow, action).covers(pattern)
+        return not is_allowed or topics_of(policy.deny, action).overlaps(pattern)
+
+    missing = [] if policy.may_relay(keeper) else ["relay"]
+    unreadable = compile_patterns(each for each in policy.private_topics if lacks("read", each))
+    for topic in kept.topics:
+        if unreadable.overlaps(topic) and lacks("read", topic):
+            missing.append(f"read {topic!a}")
+        if lacks("publish", topic):
+            missing.append(f"publish {topic!a} (to retry failed jobs)")
+    for action in missing:
+        message = f"{policy.name} does not allow this keeper of group {kept.group} to {action}"
+        fix = f"add an [[allow]] rule for {keeper.path}, or narrow the [[deny]] rule that applies"
+        yield Finding("keep_for", Severity.FAILURE, message, fix)
 
 
 def _check_security_log(log_file: str, state_dir: str | None) -> Finding:

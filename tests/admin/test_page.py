@@ -13,6 +13,8 @@ from benchmarks import screenshot
 from plumtree_quic import ConfigError, PlumtreeConfig, RemoteError
 from plumtree_quic.admin.application import MAX_ROWS
 from plumtree_quic.admin.http import HttpServer
+from plumtree_quic.node.application import ApplicationStatus
+from plumtree_quic.observe.application import KeptGroupStats
 from tests.rigs.browser import CHROMIUM, browser
 from tests.rigs.failed_jobs import broken_replica, declaring, fail_jobs
 from tests.rigs.incident import incident
@@ -299,6 +301,25 @@ async def test_declared_group_is_shown_with_its_failed_jobs(pki, tmp_path, scree
         assert row.startswith("declared group g")
         assert "outbox 2% full" in row
         assert "20 failed jobs to retry or discard" in await texts(tab, "#subscribers .warning")
+        assert (await tab.value(SCROLLS_SIDEWAYS), tab.problems) == (False, [])
+        await server.close()
+
+
+async def test_keeper_shows_refused_and_uncopied_jobs_and_missing_keepers(
+    pki, tmp_path, monkeypatch
+):
+    stats = KeptGroupStats("g", 1, 0, 0.0, "", refused=7, uncopied=2, missing_keepers=1)
+    monkeypatch.setattr(ApplicationStatus, "kept_groups", lambda _self: [stats])
+    async with make_node(pki, "keeper") as keeper, browser(tmp_path / "profile") as tab:
+        server = HttpServer(keeper, "127.0.0.1:0")
+        await server.start()
+        await tab.show(f"http://{server.address}/", width=360)
+        await tab.wait_for("byId('subscribers').innerText.includes('group g')")
+        assert await texts(tab, "#subscribers .warning") == [
+            "7 jobs refused since startup",
+            "2 jobs not copied to this keeper",
+            "1 keeper missing",
+        ]
         assert (await tab.value(SCROLLS_SIDEWAYS), tab.problems) == (False, [])
         await server.close()
 

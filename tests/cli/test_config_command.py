@@ -396,6 +396,58 @@ def test_keep_for_is_spelled_out_and_needs_a_store_on_disk(capsys):
     assert [verdict for verdict, _ in findings["keep_for"]] == ["warning", "pass"]
 
 
+def keeper_flags(topics="charges", publishers=":/node/web"):
+    declaration = f"billing:/node/billing:{topics}{publishers}"
+    return "--keep-for", declaration, "--set", "storage.enabled=true"
+
+
+def test_keeper_spells_out_its_publishers_and_needs_its_own_disk(capsys):
+    [(verdict, text)] = run_check(capsys, *keeper_flags())["keep_for"]
+    assert verdict == "pass"
+    assert "confirms the jobs of /node/web" in text
+    assert not Path("state").exists()
+    for directory in ("state", "state/worker-1"):
+        Path(directory).mkdir(mode=0o700)
+        Path(directory, "messages.db").touch()
+    findings = run_check(capsys, *keeper_flags(), "--instance", "1")
+    [text] = (text for each in findings.values() for verdict, text in each if verdict == "failure")
+    assert "publishers" in text
+
+
+def rule(kind, action, *topics):
+    scope = f"topics = {json.dumps(topics)}" if topics else ""
+    return f'[[{kind}]]\nidentities = ["/node/*"]\nmay = ["{action}"]\n{scope}\n'
+
+
+RELAY = rule("allow", "relay")
+PUBLISH = rule("allow", "publish")
+
+
+@pytest.mark.parametrize(
+    ("topics", "rules", "missing"),
+    [
+        ("charges", RELAY + PUBLISH, []),
+        ("pay.eu", "", ["relay", "read 'pay.eu'", "publish 'pay.eu'"]),
+        ("pay.eu", RELAY + PUBLISH + rule("allow", "read", "pay.eu"), []),
+        ("pay.*", RELAY + PUBLISH + rule("allow", "read", "pay.eu"), ["read 'pay.*'"]),
+        ("*.eu", RELAY + PUBLISH, ["read '*.eu'"]),
+        ("**", RELAY + PUBLISH + rule("allow", "read", "pay.*"), []),
+        ("a.**,b.*", RELAY + rule("allow", "publish", "a.*", "b.*"), ["publish 'a.**'"]),
+        ("a.*,b.*", RELAY + PUBLISH + rule("deny", "publish", "a.eu"), ["publish 'a.*'"]),
+    ],
+    ids=range(8),
+)
+def test_keeper_that_lacks_a_permission_fails(capsys, topics, rules, missing):
+    Path("policy.toml").write_text(f'private_topics = ["pay.*"]\n{rule("allow", "join")}{rules}')
+    findings = run_check(capsys, "--policy", "policy.toml", *keeper_flags(topics))["keep_for"]
+    failures = [text for verdict, text in findings if verdict == "failure"]
+    for text, action in zip(failures, missing, strict=True):
+        assert f"this keeper of group billing to {action}" in text
+    # A publisher that declares the group for itself needs none of this.
+    findings = run_check(capsys, "--policy", "policy.toml", *keeper_flags(topics, ""))["keep_for"]
+    assert [verdict for verdict, _ in findings] == ["pass"]
+
+
 @pytest.mark.linux
 def test_unusable_socket_group_fails(capsys):
     group = str(os.getegid())

@@ -307,6 +307,9 @@ function groupEntry(name) {
       facts.filter(Boolean).join(" · ")),
     calls ? failureNotes(calls) : null,
     warningNote(kept?.failed, `${plural(kept?.failed ?? 0, "failed job")} to retry or discard`),
+    warningNote(kept?.refused, `${plural(kept?.refused ?? 0, "job")} refused since startup`),
+    warningNote(kept?.uncopied, `${plural(kept?.uncopied ?? 0, "job")} not copied to this keeper`),
+    warningNote(kept?.missing_keepers, `${plural(kept?.missing_keepers ?? 0, "keeper")} missing`),
     warningNote(dropped, `${number(dropped)} dropped`));
   return { cell, backlog: Math.max(group?.backlog ?? 0, kept?.pending ?? 0), calls };
 }

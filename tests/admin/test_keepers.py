@@ -1,0 +1,222 @@
+"""What an operator sees on keepers that declare `publishers`, and `plumtree-quic forget-keeper`."""
+
+import asyncio
+import contextlib
+import json
+import os
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from plumtree_quic import GiveUp, MemoryStore, PlumtreeError
+from plumtree_quic.admin import permissions, reports
+from plumtree_quic.admin.application import ApplicationRecorder
+from plumtree_quic.admin.control_client import send_request, socket_path
+from plumtree_quic.admin.control_server import ControlServer
+from plumtree_quic.admin.metrics import render
+from plumtree_quic.cli import main
+from plumtree_quic.cli.status_application import application_lines
+from plumtree_quic.node.application import ApplicationStatus
+from plumtree_quic.node.node import lifecycle_of
+from plumtree_quic.testing import cluster
+from tests.rigs import inside, nodes
+from tests.rigs.other_user import GROUP
+from tests.rigs.private import virtual
+from tests.rigs.waiting import WAIT_S, until
+from tests.rigs.workers import Worker, publish, start
+
+pytestmark = pytest.mark.slow
+
+KEEPERS = "/node/keeper"
+
+
+def declare(node):
+    node.keep_for("g", topics="orders", replicas="/node/billing", publishers="/node/web*")
+    return node
+
+
+async def start_node(node):
+    await node.start()
+    return node
+
+
+async def start_keeper(net, number, store=None):
+    return await start_node(declare(net.node(f"keeper#{number}", store=store or MemoryStore())))
+
+
+async def give_up(_worker, _message):
+    raise GiveUp("card declined")
+
+
+async def confirm(web, count):
+    for _ in range(count):
+        await (await web.broadcast(b"job", "orders")).kept_by(KEEPERS, group="g", timeout=WAIT_S)
+
+
+def metrics(node, *names):
+    values = {
+        sample.name.removeprefix("plumtree_").removeprefix("kept_group_"): sample.value
+        for family in text_string_to_metric_families(render(node)[0].decode())
+        for sample in family.samples
+    }
+    return [values.get(name, 0) for name in names]
+
+
+def status_line(node):
+    (line,) = application_lines(reports.status(node))
+    return line.plain
+
+
+# --- status, metrics and the live page ------------------------------------------------------------
+
+
+@virtual
+async def test_every_keeper_shows_the_whole_queue_even_after_a_refill():
+    async with cluster(0) as net:
+        keepers = [await start_keeper(net, number) for number in range(3)]
+        webs = [await start_node(net.node(name)) for name in ("web1", "web2")]
+        worker = await start(net, "billing", durable=True, keepers=KEEPERS, work=give_up)
+        for web in webs:
+            await confirm(web, 2)
+        await asyncio.sleep(20)
+        await worker.stop()
+        for web in webs:
+            await confirm(web, 5)
+            net.crash(web)
+        net.crash(keepers[0])
+        await asyncio.sleep(60)
+        keepers[0] = await start_keeper(net, 0)
+        await asyncio.sleep(60)
+        for keeper in keepers:
+            assert metrics(keeper, "pending", "failed", "has_publishers") == [10, 4, 1]
+            assert metrics(keeper, "refused_total", "uncopied", "missing_keepers") == [0, 0, 0]
+            assert "pending 10, failed 4, oldest 2 minutes" in status_line(keeper)
+            assert status_line(keeper).endswith("% full")
+            (row,) = ApplicationRecorder(keeper, 0.0).view(1.0)["kept_groups"]
+            assert (row["pending"], row["failed"]) == (10, 4)
+
+
+@virtual
+async def test_full_keeper_reports_refused_and_uncopied_jobs():
+    async with cluster(0) as net:
+        roomy = await start_keeper(net, 0)
+        full = await start_keeper(net, 1, MemoryStore(messages_max=1_000))
+        web = await start_node(net.node("web"))
+        await asyncio.sleep(5)
+        for count in (1_000, 30):
+            await publish(web, count)
+            await asyncio.sleep(30)
+        names = ("pending", "refused_total", "uncopied")
+        assert metrics(roomy, *names) == [1_030, 0, 0]
+        assert metrics(full, *names) == [1_000, 30, 30]
+        assert status_line(full).endswith("outbox 100% full, refused 30, uncopied 30")
+        assert metrics(full, "health_status") == [1]
+
+
+@virtual
+async def test_rolling_restart_moves_no_alerting_metric_but_a_lost_keeper_does():
+    names = ("health_status", "failed", "refused_total", "uncopied", "missing_keepers")
+    async with cluster(0) as net:
+        stores = [MemoryStore() for _ in range(3)]
+        keepers = [await start_keeper(net, number, store) for number, store in enumerate(stores)]
+        web = await start_node(net.node("web"))
+        worker = await start(net, "billing", durable=True, keepers=KEEPERS)
+
+        async def work(*running):
+            for _ in range(15):
+                await confirm(web, 1)
+                await asyncio.sleep(1)
+            for node in (*running, web, worker.node):
+                assert metrics(node, *names) == [0] * len(names), node.health()
+                assert not any(ApplicationStatus(node).loss_alarms().values())
+
+        await work(*keepers)
+        for number, store in enumerate(stores):
+            await keepers.pop(0).shutdown()
+            await work(*keepers)
+            keepers.append(await start_keeper(net, number, store))
+            await work(*keepers)
+        net.crash(keepers.pop())
+        await asyncio.sleep(330)
+        for keeper in keepers:
+            assert metrics(keeper, "health_status", "missing_keepers") == [1, 1]
+            assert status_line(keeper).endswith("missing keepers 1")
+            assert "`plumtree-quic forget-keeper g 2`" in reports.status(keeper)["reasons"][0]
+            await keeper.forget_keeper("g", "2")
+        await asyncio.sleep(10)
+        await work(*keepers)
+
+
+# --- commands -------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def command(tmp_path, capsys):
+    async def command(name, *words):
+        arguments = [name, "--state-dir", str(tmp_path), *words]
+        return await asyncio.to_thread(main.run, arguments), *capsys.readouterr()
+
+    return command
+
+
+def keeper_node(pki, instance):
+    return declare(nodes.node(pki, "keeper", instance=instance, store=MemoryStore()))
+
+
+@contextlib.asynccontextmanager
+async def controlled(node, state_dir, groups=()):
+    control = ControlServer(node, state_dir, groups)
+    await control.start()
+    try:
+        yield
+    finally:
+        await control.close()
+
+
+async def test_commands_on_one_keeper(pki, tmp_path, command):
+    first, second = (keeper_node(pki, instance) for instance in "12")
+    webs = [nodes.node(pki, name) for name in ("web1", "web2")]
+    worker = Worker(nodes.node(pki, "billing"), durable=True, keepers=KEEPERS, work=give_up)
+    async with nodes.running(first, second, worker.node, *webs), controlled(first, tmp_path):
+        await worker.node.ready(WAIT_S)
+        for web in webs:
+            await confirm(web, 2)
+        await until(lambda: inside.kept_group_stats(first)[0].failed == 4)
+        discovery = lifecycle_of(first).running().groups.discovery
+        await until(lambda: discovery.keeper.directory.declared["g"].peers.known)
+        for node in (*webs, second):
+            await node.shutdown()
+
+        code, output, _ = await command("forget-keeper", "g", "2", "--json")
+        assert (code, json.loads(output)) == (0, {"forgotten": "2"})
+
+        assert "pending 0, failed 4" in (await command("status"))[1]
+        lines = (await command("failed", "g"))[1].splitlines()
+        assert sorted(line.partition("/")[0] for line in lines) == ["web1", "web1", "web2", "web2"]
+
+
+async def test_forget_keeper_rejects_bad_input(pki, tmp_path, command):
+    async with keeper_node(pki, "1") as keeper, controlled(keeper, tmp_path):
+        for expected, words in (
+            (2, ("g",)),
+            (2, ("two words", "2")),
+            (1, ("h", "2")),
+            (1, ("g", "1")),
+            (1, ("g", "\x1b[2J")),
+        ):
+            code, output, errors = await command("forget-keeper", *words)
+            assert (code, output) == (expected, "")
+            assert errors.removesuffix("\n").isprintable()
+        for fields in ({"group": None, "instance": "2"}, {"group": "g", "instance": 2}):
+            request = {"op": "forget_keeper", **fields}
+            with pytest.raises(PlumtreeError, match="must be"):
+                await asyncio.to_thread(send_request, socket_path(tmp_path), request)
+
+
+async def test_only_the_owner_can_forget_a_keeper(pki, tmp_path, command, monkeypatch):
+    user = permissions.PeerUser(os.geteuid() + 1, frozenset([GROUP]))
+    monkeypatch.setattr(permissions, "get_peer_user", lambda _connection: user)
+    async with keeper_node(pki, "1") as keeper, controlled(keeper, tmp_path, [f"{GROUP}=operate"]):
+        code, _, errors = await command("forget-keeper", "g", "2")
+    assert code == 1
+    assert "only for the node's own user and root" in errors
