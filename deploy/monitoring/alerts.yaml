@@ -30,6 +30,12 @@ groups:
           and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 300
           )[1m:5s])
           or increase(plumtree_store_errors_total[5m]) > 0
+      - record: plumtree:jobs_refused:increase5m
+        expr: >-
+          max_over_time((plumtree_kept_group_refused_total > 0
+          and on (job, instance) plumtree_uptime_seconds < 300
+          )[1m:5s])
+          or increase(plumtree_kept_group_refused_total[5m]) > 0
       # The increase is larger if it includes an earlier process on the same target.
       - record: plumtree:handshakes_refused:increase10m
         expr: >-
@@ -207,8 +213,11 @@ groups:
           summary: "Group {{ $labels.group }} has no replica and no keeper"
           description: "Start a replica. Unless the group is durable, it is missing messages."
       # The next two alerts wait only briefly, because some keepers retain messages for minutes.
+      # Keepers that declare `publishers` report for those publishers.
       - alert: PlumtreeGroupWithoutReplicas
-        expr: plumtree_kept_group_pending > 0 and plumtree_kept_group_replicas == 0
+        expr: >-
+          plumtree_kept_group_pending > 0 and plumtree_kept_group_replicas == 0
+          unless (plumtree_kept_group_declared == 0 and on (job, group) plumtree_kept_group_has_publishers == 1)
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -239,18 +248,40 @@ groups:
           runbook: docs/monitoring.md#plumtreeoutboxfilling
           summary: "The outbox of {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
           description: >-
-            At 100%, publishing raises OutboxFull. Start or add replicas, and retry or discard
-            failed jobs.
+            At 100%, publishing raises OutboxFull, and a keeper refuses jobs. Start or add replicas,
+            and retry or discard failed jobs.
+      # Keepers that declare `publishers` list the same jobs, so they share one alert.
       - alert: PlumtreeFailedJobs
-        expr: plumtree_kept_group_failed > 0
+        expr: >-
+          plumtree_kept_group_failed > 0 unless plumtree_kept_group_has_publishers == 1
+          or max by (job, group) (plumtree_kept_group_failed > 0 and plumtree_kept_group_has_publishers == 1)
         for: 1m
         labels: {severity: warning}
         annotations:
           runbook: docs/monitoring.md#plumtreefailedjobs
-          summary: "Group {{ $labels.group }} has failed jobs (at {{ $labels.instance }}: {{ $value }})"
+          summary: "Group {{ $labels.group }} has failed jobs (at {{ or $labels.instance `its keepers` }}: {{ $value }})"
           description: >-
-            Fix the cause, then run `plumtree-quic failed {{ $labels.group }} --retry --all` on that
-            node.
+            Fix the cause, then run `plumtree-quic failed {{ $labels.group }} --retry --all` on
+            {{ if $labels.instance }}that node{{ else }}one keeper only{{ end }}.
+      - alert: PlumtreeJobsRefused
+        expr: plumtree:jobs_refused:increase5m > 0
+        labels: {severity: warning}
+        annotations:
+          runbook: docs/monitoring.md#plumtreejobsrefused
+          summary: "{{ $labels.instance }} refused jobs for group {{ $labels.group }}"
+          description: "`plumtree-quic status` and the log of that keeper give the reason."
+      # Keepers wait 5 minutes before they report one another. So does the second part, for the last.
+      - alert: PlumtreeKeeperMissing
+        expr: >-
+          max by (job, group) (plumtree_kept_group_missing_keepers) > 0
+          or max by (job, group) (max_over_time(plumtree_kept_group_has_publishers[1h])) == 1
+          unless on (job, group) last_over_time(plumtree_kept_group_has_publishers[5m]) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          runbook: docs/monitoring.md#plumtreekeepermissing
+          summary: "Group {{ $labels.group }} is missing a keeper"
+          description: "Restart or replace it. `plumtree-quic status` on any other keeper names it."
       - alert: PlumtreeHandlerFailing
         expr: >-
           plumtree:handler_failed:ratio5m > 0.05
@@ -526,6 +557,7 @@ groups:
     rules:
       # The jobs that depend on a node, labeled with its outbox if that has an ID. Live replicas
       # hold the recent jobs, and all those of a node without an outbox, so these do not count.
+      # Neither do the undeclared jobs of a group whose keepers declare `publishers`.
       # `^ 0` turns the timestamp, which selects the node's latest outbox, into a factor of 1.
       - record: plumtree:waiting_jobs
         expr: >-
@@ -534,6 +566,8 @@ groups:
             unless (plumtree_kept_group_replicas > 0 and plumtree_kept_group_oldest_seconds < 10
             unless plumtree_kept_group_failed > 0)
             unless (plumtree_kept_group_replicas > 0 unless on (job, instance) plumtree_outbox_max_messages > 0)
+            unless ((plumtree_kept_group_pending unless plumtree_kept_group_declared == 1)
+            and on (job, group) last_over_time(plumtree_kept_group_has_publishers[10m]) == 1)
           )
           * on (job, instance) group_left (outbox) (
             topk by (job, instance) (1, timestamp(plumtree_outbox_info{state="open"})) ^ 0
@@ -550,6 +584,9 @@ groups:
         expr: last_over_time(plumtree:waiting_jobs:accounted[7d]) > 0
       # The waiting jobs, but each series ends with a 0 if a later scrape of any node accounts for
       # its outbox. One that ends otherwise has disappeared. A starting node has yet to count its jobs.
+      # A keeper that declares `publishers` is also accounted for by another one that was running at
+      # its last scrape, and lacks no jobs. An empty replacement does not count, so the last keeper
+      # to disappear still fires.
       - record: plumtree:waiting_jobs:accounted
         expr: >-
           last_over_time(plumtree:waiting_jobs[1s])
@@ -560,6 +597,12 @@ groups:
             >= on (job, outbox) group_left max by (job, outbox) (timestamp(plumtree_outbox_info))
             or last_over_time(plumtree:waiting_jobs:previous{outbox=""}[1s])
             and on (job, instance) (plumtree_members unless on (job, instance) plumtree_uptime_seconds < 5)
+            or last_over_time(plumtree:waiting_jobs:previous[1s])
+            and on (job, instance, group) last_over_time(plumtree_kept_group_has_publishers[5m]) == 1
+            and last_over_time(plumtree:waiting_jobs:timestamp[5m]) > on (job, group) group_left min by (job, group) (
+              (plumtree_kept_group_has_publishers == 1 unless max_over_time(plumtree_kept_group_uncopied[5m]) > 0)
+              * on (job, instance) group_left () (timestamp(plumtree_uptime_seconds) - plumtree_uptime_seconds)
+            )
           )
       # Wait long enough for a volume to move to another host.
       - alert: PlumtreePublisherMissing

@@ -166,6 +166,35 @@ tests:
         alertname: PlumtreeGroupWithoutReplicas
         exp_alerts: []
 
+  - name: a keeper reports a group without replicas instead of its publishers
+    interval: 1m
+    input_series:
+      - series: 'plumtree_kept_group_pending{job="c", instance="k1", group="billing"}'
+        values: "25x2"
+      - series: 'plumtree_kept_group_replicas{job="c", instance="k1", group="billing"}'
+        values: "0x2"
+      - series: 'plumtree_kept_group_declared{job="c", instance="k1", group="billing"}'
+        values: "1x2"
+      - series: 'plumtree_kept_group_has_publishers{job="c", instance="k1", group="billing"}'
+        values: "1x2"
+      - series: 'plumtree_kept_group_pending{job="c", instance="web", group="billing"}'
+        values: "25x2"
+      - series: 'plumtree_kept_group_replicas{job="c", instance="web", group="billing"}'
+        values: "0x2"
+      - series: 'plumtree_kept_group_declared{job="c", instance="web", group="billing"}'
+        values: "0x2"
+      - series: 'plumtree_kept_group_has_publishers{job="c", instance="web", group="billing"}'
+        values: "0x2"
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: PlumtreeGroupWithoutReplicas
+        exp_alerts:
+          - exp_labels: {severity: warning, job: c, instance: k1, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreegroupwithoutreplicas
+              summary: "Group billing has no replica (pending at k1: 25)"
+              description: "Start a replica. Pending messages expire or, in a declared group, fill the outbox."
+
   - name: PlumtreeOutboxFilling follows the nearer limit, and ignores bursts and undeclared work
     interval: 1m
     input_series:
@@ -207,15 +236,15 @@ tests:
               runbook: docs/monitoring.md#plumtreeoutboxfilling
               summary: "The outbox of many is 70% full"
               description: >-
-                At 100%, publishing raises OutboxFull. Start or add replicas, and retry or discard
-                failed jobs.
+                At 100%, publishing raises OutboxFull, and a keeper refuses jobs. Start or add replicas,
+                and retry or discard failed jobs.
           - exp_labels: {severity: critical, job: c, instance: large}
             exp_annotations:
               runbook: docs/monitoring.md#plumtreeoutboxfilling
               summary: "The outbox of large is 80% full"
               description: >-
-                At 100%, publishing raises OutboxFull. Start or add replicas, and retry or discard
-                failed jobs.
+                At 100%, publishing raises OutboxFull, and a keeper refuses jobs. Start or add replicas,
+                and retry or discard failed jobs.
       - eval_time: 5m
         alertname: PlumtreeOutboxFilling
         exp_alerts: []
@@ -242,6 +271,135 @@ tests:
                 Fix the cause, then run `plumtree-quic failed billing --retry --all` on that node.
       - eval_time: 5m
         alertname: PlumtreeFailedJobs
+        exp_alerts: []
+
+  - name: keepers that list the same failed jobs share one alert, but a publisher has its own
+    interval: 1m
+    input_series:
+      - series: 'plumtree_kept_group_failed{job="c", instance="k1", group="billing"}'
+        values: "0 3 stale"
+      - series: 'plumtree_kept_group_has_publishers{job="c", instance="k1", group="billing"}'
+        values: "1 1 stale"
+      - series: 'plumtree_kept_group_failed{job="c", instance="k2", group="billing"}'
+        values: "0 3 3 0"
+      - series: 'plumtree_kept_group_has_publishers{job="c", instance="k2", group="billing"}'
+        values: "1x3"
+      - series: 'plumtree_kept_group_failed{job="c", instance="k3", group="billing"}'
+        values: "0 3 3 0"
+      - series: 'plumtree_kept_group_has_publishers{job="c", instance="k3", group="billing"}'
+        values: "1x3"
+      - series: 'plumtree_kept_group_failed{job="c", instance="web", group="billing"}'
+        values: "0 1 1 0"
+      - series: 'plumtree_kept_group_has_publishers{job="c", instance="web", group="billing"}'
+        values: "0x3"
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: PlumtreeFailedJobs
+        exp_alerts:
+          - exp_labels: {severity: warning, job: c, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreefailedjobs
+              summary: "Group billing has failed jobs (at its keepers: 3)"
+              description: "Fix the cause, then run `plumtree-quic failed billing --retry --all` on one keeper only."
+          - exp_labels: {severity: warning, job: c, instance: web, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreefailedjobs
+              summary: "Group billing has failed jobs (at web: 1)"
+              description: "Fix the cause, then run `plumtree-quic failed billing --retry --all` on that node."
+      - eval_time: 3m
+        alertname: PlumtreeFailedJobs
+        exp_alerts: []
+
+  - name: one refused job fires, even before the first scrape, but a restart does not
+    interval: 1m
+    input_series:
+      - series: 'plumtree_kept_group_refused_total{job="c", instance="full", group="billing"}'
+        values: "4 4 5x10"
+      - series: 'plumtree_uptime_seconds{job="c", instance="full"}'
+        values: "900+60x12"
+      - series: 'plumtree_kept_group_refused_total{job="c", instance="new", group="billing"}'
+        values: "_ _ 2x10"
+      - series: 'plumtree_uptime_seconds{job="c", instance="new"}'
+        values: "_ _ 10+60x10"
+      - series: 'plumtree_kept_group_refused_total{job="c", instance="restarted", group="billing"}'
+        values: "4 4 0x10"
+      - series: 'plumtree_uptime_seconds{job="c", instance="restarted"}'
+        values: "900 960 10+60x10"
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: PlumtreeJobsRefused
+        exp_alerts: []
+      - eval_time: 2m
+        alertname: PlumtreeJobsRefused
+        exp_alerts:
+          - exp_labels: {severity: warning, job: c, instance: full, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreejobsrefused
+              summary: "full refused jobs for group billing"
+              description: "`plumtree-quic status` and the log of that keeper give the reason."
+          - exp_labels: {severity: warning, job: c, instance: new, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreejobsrefused
+              summary: "new refused jobs for group billing"
+              description: "`plumtree-quic status` and the log of that keeper give the reason."
+      - eval_time: 9m
+        alertname: PlumtreeJobsRefused
+        exp_alerts: []
+
+  - name: a missing keeper fires once for its group, until it is replaced
+    interval: 1m
+    input_series:
+      - series: 'plumtree_kept_group_missing_keepers{job="c", instance="k1", group="billing"}'
+        values: "0 1 1 1 0"
+      - series: 'plumtree_kept_group_has_publishers{job="c", instance="k1", group="billing"}'
+        values: "1x4"
+      - series: 'plumtree_kept_group_missing_keepers{job="c", instance="k2", group="billing"}'
+        values: "0 1 1 1 0"
+      - series: 'plumtree_kept_group_has_publishers{job="c", instance="k2", group="billing"}'
+        values: "1x4"
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: PlumtreeKeeperMissing
+        exp_alerts: []
+      - eval_time: 2m
+        alertname: PlumtreeKeeperMissing
+        exp_alerts:
+          - exp_labels: {severity: warning, job: c, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreekeepermissing
+              summary: "Group billing is missing a keeper"
+              description: "Restart or replace it. `plumtree-quic status` on any other keeper names it."
+      - eval_time: 4m
+        alertname: PlumtreeKeeperMissing
+        exp_alerts: []
+
+  - name: the last keeper fires even without jobs, unless it returns or never had publishers
+    interval: 1m
+    input_series:
+      - series: 'plumtree_kept_group_has_publishers{job="c", instance="k1", group="billing"}'
+        values: "1 1 stale"
+      - series: 'plumtree_kept_group_has_publishers{job="c", instance="web", group="billing"}'
+        values: "0x10"
+      - series: 'plumtree_kept_group_has_publishers{job="c", instance="old", group="mail"}'
+        values: "1 1 stale"
+      - series: 'plumtree_kept_group_has_publishers{job="c", instance="new", group="mail"}'
+        values: "_x5 1x60"
+      - series: 'plumtree_kept_group_has_publishers{job="c", instance="web", group="orders"}'
+        values: "0 0 stale"
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: PlumtreeKeeperMissing
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: PlumtreeKeeperMissing
+        exp_alerts:
+          - exp_labels: {severity: warning, job: c, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreekeepermissing
+              summary: "Group billing is missing a keeper"
+              description: "Restart or replace it. `plumtree-quic status` on any other keeper names it."
+      - eval_time: 63m
+        alertname: PlumtreeKeeperMissing
         exp_alerts: []
 
   - name: PlumtreeGroupMessagesExpiring fires within five minutes, but not for a new group

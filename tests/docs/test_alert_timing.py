@@ -131,6 +131,74 @@ def test_rolling_update_with_a_backlog_does_not_fire(check):
     check(MISSING, series, {"any": False})
 
 
+# --- keepers that declare publishers --------------------------------------------------------------
+
+
+def scrapes(instance, first, last, *, disk=None, group="billing", **values):
+    """Return the series of a node with 101 jobs, from its first scrape to its last."""
+    before = f"_x{first} " if first else ""
+    steps = f"x{last - first} stale"
+    labels = f'job="c", instance="{instance}"'
+    series = {
+        f'plumtree_kept_group_{name}{{{labels}, group="{group}"}}': f"{before}{value}{steps}"
+        for name, value in {"pending": 101, **values}.items()
+    }
+    series[f"plumtree_uptime_seconds{{{labels}}}"] = f"{before}10+15{steps}"
+    if disk is not None:
+        series[outbox(instance, disk)] = f"{before}1{steps}"
+    return series
+
+
+END = 170  # a scrape after the last one that is checked
+
+
+def keeper(instance, first=0, last=END, *, disk=None, **values):
+    disk = disk or f"disk of {instance}"
+    return scrapes(instance, first, last, disk=disk, declared=1, has_publishers=1, **values)
+
+
+@pytest.mark.parametrize(
+    ("group", "declared", "has_publishers", "fires"),
+    [
+        ("billing", 0, 1, False),
+        ("billing", 0, 0, True),
+        ("mail", 0, 1, True),
+        ("billing", 1, 1, True),
+    ],
+    ids=["confirmed", "plain keeper", "other group", "own declaration"],
+)
+def test_missing_publisher_is_excused_only_by_keepers_with_publishers(
+    check, group, declared, has_publishers, fires
+):
+    series = scrapes("web", 0, 8, group=group, declared=declared, has_publishers=0)
+    series |= scrapes("k1", 0, END, disk="disk1", declared=1, has_publishers=has_publishers)
+    check(MISSING, series, {39: fires, "any": fires})
+
+
+def test_keepers_that_are_replaced_one_at_a_time_do_not_fire(check):
+    series = scrapes("web", 0, 60, declared=0, has_publishers=0)
+    for number in (1, 2, 3):
+        series |= keeper(f"old{number}", last=8 * number) | keeper(f"new{number}", 8 * number + 4)
+    check(MISSING, series, {"any": False})
+
+
+def test_restart_of_the_whole_cluster_does_not_fire(check):
+    series = scrapes("web", 0, 12, declared=0, has_publishers=0)
+    for disk in ("disk1", "disk2"):
+        series |= keeper(f"old {disk}", last=8, disk=disk) | keeper(f"new {disk}", 16, disk=disk)
+    check(MISSING, series, {"any": False})
+
+
+@pytest.mark.parametrize("replacement", [{}, keeper("new", 11)], ids=["gone", "empty replacement"])
+def test_last_keeper_fires(check, replacement):
+    series = keeper("k1", last=8) | keeper("k2", last=9) | keeper("k3", last=10) | replacement
+    check(MISSING, series, {7: False, 9: True, 39: True})
+
+
+def test_keeper_fires_if_the_remaining_one_lacks_jobs(check):
+    check(MISSING, keeper("k1", last=8) | keeper("k2", uncopied=40), {9: True, 39: True})
+
+
 # --- ratios and quantiles -------------------------------------------------------------------------
 
 # The minutes that each alert waits, its counter of all events, and its counter of bad ones.
