@@ -14,14 +14,25 @@ from plumtree_quic import (
     NotCovered,
     PlumtreeConfig,
 )
-from plumtree_quic.messages.builtin_names import COMPARE_HANDLER, CONFIRM_HANDLER, FETCH_HANDLER
+from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.builtin_names import (
+    COMPARE_HANDLER,
+    CONFIRM_HANDLER,
+    FETCH_HANDLER,
+    INQUIRY_HANDLER,
+)
 from plumtree_quic.messages.copies import Compare, Confirm, Fetch
+from plumtree_quic.messages.keepers import Progress
 from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.node.keepers import copies as copies_module
 from plumtree_quic.node.keepers import intake
+from plumtree_quic.node.keepers.saved_ledgers import SavedLedgers
+from plumtree_quic.node.rpc.builtins import Builtin
 from plumtree_quic.proto.keepers import declared as declared_module
 from plumtree_quic.testing import cluster
 from plumtree_quic.wire import copies
+from plumtree_quic.wire.keepers import pack_claim
+from tests.rigs import inside
 from tests.rigs.copies import KEEPER, Disk, Vault, call, epoch_of, record_of
 from tests.rigs.durable import kept, logged, problems, stream_of
 from tests.rigs.private import drop_keys, filter_frames, policy_text, quiet_config, virtual
@@ -125,8 +136,10 @@ async def test_keeper_that_starts_during_the_wait_counts():
         assert await waiting == ""
 
 
+@pytest.mark.threat("policy")
 @virtual
 async def test_other_groups_topics_and_publishers_are_refused_and_take_no_room():
+    """A member outside `publishers` sends jobs. Keepers neither confirm them nor reserve room."""
     async with cluster(0) as net:
         vault = await Vault(net).open_all("ab")
         async with net.node("intruder") as intruder:
@@ -340,6 +353,9 @@ async def test_confirmed_job_survives_a_crash_and_other_publishers(publishers):
     async with cluster(0) as net:
         vault = await Vault(net).open_all("a")
         await vault.confirm(3, copies=1)
+        values = vault.disks["a"]._outbox.contents().values
+        (saved,) = SavedLedgers(None, {}).read_declared(values)
+        assert stream_of(vault.web) in saved.seen
         vault.kill("a")
         net.crash(vault.web)
         await asyncio.sleep(400)
@@ -666,14 +682,23 @@ async def test_publisher_and_workers_raise_no_alarm_about_kept_jobs(caplog):
         await asyncio.sleep(30)
         await vault.confirm(10)
         await vault.web.shutdown()
-        for name in "abc":
-            await vault.keeper(name)
-        for worker in await vault.add():
-            worker.gate.clear()
-        await asyncio.sleep(8)
-        await vault.stop()
         assert +vault.losses == {}
         assert not any("stopping" in each for each in logged(caplog, "group.unserved"))
+
+
+@virtual
+async def test_workers_that_stop_leave_their_backlog_to_a_keeper_that_has_restarted():
+    async with cluster(0) as net:
+        vault = await Vault(net).open_all("a")
+        await vault.add(3, is_open=False)
+        await vault.confirm(30, copies=1)
+        net.crash(vault.web)
+        await vault.keeper("a")
+        await asyncio.sleep(30)
+        for worker in vault.replicas:
+            assert worker.group._is_kept(stream_of(vault.web))
+        await vault.stop()
+        assert +vault.losses == {}
 
 
 @virtual
@@ -694,8 +719,10 @@ async def test_keeper_that_refills_after_a_long_outage_reports_no_gap():
 # --- authorization and limits ---------------------------------------------------------------------
 
 
+@pytest.mark.threat("policy")
 @virtual
 async def test_only_keepers_compare_and_fetch_and_publishers_see_only_their_own_jobs():
+    """A publisher asks a keeper for its record and its jobs. Both calls are refused."""
     async with cluster(0) as net:
         vault = await Vault(net).open_all("a")
         await vault.confirm(3, copies=1)
@@ -716,9 +743,11 @@ async def test_only_keepers_compare_and_fetch_and_publishers_see_only_their_own_
                 assert copies.read_verdict(reply).kept == expected
 
 
+@pytest.mark.threat("member")
 @pytest.mark.parametrize("limit", ["CALLS_PER_S", "MAX_WAITING_CALLS"])
 @virtual
 async def test_calls_are_limited_for_each_caller(monkeypatch, limit):
+    """A member floods a keeper with requests for confirmations. The excess is rejected."""
     monkeypatch.setattr(copies_module, limit, 10)
     async with cluster(0) as net:
         vault = await Vault(net).open_all("a")
@@ -730,3 +759,38 @@ async def test_calls_are_limited_for_each_caller(monkeypatch, limit):
         with pytest.raises(HandlerBusy):
             await call(vault.web, keeper, CONFIRM_HANDLER, b"malformed")
         await vault.confirm(1, copies=1)
+
+
+@pytest.mark.threat("member")
+@virtual
+async def test_other_named_keeper_cannot_close_a_job_through_a_claim():
+    """Another named keeper answers an inquiry by calling a confirmed job done. It stays pending."""
+    async with cluster(0) as net:
+        vault = await Vault(net).open_all("a")
+        await vault.add(1, keepers=[KEEPER, "/node/archive"])
+        archive = net.node("archive", store=Disk())
+        await archive.start()
+        await asyncio.sleep(5)
+        await vault.stop()
+        await vault.confirm(3, copies=1)
+        everything = ((1, 3),)
+        claim = pack_claim([Progress(stream_of(vault.web), 1, 3, (), everything)])
+        inside.handlers(archive).add_unadvertised(INQUIRY_HANDLER, Builtin(bool, lambda *_: claim))
+        keeper = vault.keepers["a"]._lifecycle.groups.discovery.keeper
+        await keeper._inquiries._ask(keeper.directory.groups[0], archive.id)
+        assert vault.counts("pending") == [3]
+
+
+@virtual
+async def test_publisher_does_not_report_a_failed_job_as_handled():
+    async with cluster(0) as net:
+        vault = await Vault(net).open_all("a")
+        vault.declined = {0}
+        await vault.add(1, concurrency=1)
+        await asyncio.sleep(3)
+        await vault.web.broadcast_many([b"0", b"1"], "orders")
+        await asyncio.sleep(3)
+        (group,) = vault.web._lifecycle.groups.discovery.keeper.directory.groups
+        stream = stream_of(vault.web)
+        index = {(stream, "orders"): Intervals.of([(1, 2)])}
+        assert group.finished_in(stream, 1, index, is_own=True) == [(2, 2)]
