@@ -27,7 +27,7 @@ from tests.soak.system.history import (
     Resolution,
     Sent,
 )
-from tests.soak.system.plan import INSTANCES, LARGE_BYTES, SMALL_OUTBOX, Plan
+from tests.soak.system.plan import INSTANCES, KEEPERS, LARGE_BYTES, SMALL_OUTBOX, Plan
 
 
 class Story:
@@ -1266,3 +1266,100 @@ def test_security_warning_after_a_cluster_restart_needs_a_cause(restarted):
     assert violated_by_restart(restarted) == {"no security warning"}
     restarted.history.revoked["reader-2"] = 5.0
     assert not violated_by_restart(restarted)
+
+
+# --- jobs that keepers have confirmed -------------------------------------------------------------
+
+
+@pytest.fixture
+def copies():
+    return Story("groups durable declared copies", "worker#1", *KEEPERS)
+
+
+def confirm(story, sent, outcome="ok", *, was_held=True, error=""):
+    story.history.kept_by[sent] = Confirmation(sent, 10.0, outcome, was_held, error=error)
+    return sent
+
+
+@pytest.mark.parametrize("outcome", ["ok", "NodeClosed"])
+def test_only_an_unconfirmed_job_may_be_lost_with_its_publisher(copies, outcome):
+    confirm(copies, copies.publish(1.0), outcome)
+    copies.end("api-1", 1.1, is_graceful=False)
+    assert copies.violated == (["confirmed jobs are kept"] if outcome == "ok" else [])
+
+
+def test_confirmed_job_that_failed_must_be_listed_by_a_running_keeper(copies):
+    sent = confirm(copies, copies.publish(1.0, is_buggy=True))
+    copies.call("worker#1", sent, 1.0, "failed")
+    assert copies.violated == ["confirmed jobs are kept"]
+    copies.history.listings.append(Listing(copies[KEEPERS[0]], 5.0, [sent]))
+    assert copies.violated == []
+    copies.end(KEEPERS[0], 6.0, is_graceful=False)
+    assert copies.violated == ["confirmed jobs are kept"]
+
+
+def test_retry_of_a_confirmed_job_must_run(copies):
+    sent = confirm(copies, copies.publish(1.0, is_buggy=True))
+    copies.call("worker#1", sent, 1.0, "failed")
+    copies.history.resolutions.append(Resolution(sent, copies[KEEPERS[0]], 5.0, 5.0, is_retry=True))
+    retry = copies.publish(5.0, KEEPERS[0], original=sent)
+    assert copies.violated == ["confirmed jobs are kept"]
+    copies.call("worker#1", retry, 5.0)
+    assert copies.violated == []
+
+
+@pytest.mark.parametrize("at", [5.0, 60.0])
+def test_every_keeper_lists_a_failed_job_once_they_have_compared(copies, at):
+    sent = confirm(copies, copies.publish(1.0, is_buggy=True))
+    copies.call("worker#1", sent, 1.0, "failed")
+    copies.history.listings.append(Listing(copies[KEEPERS[0]], at, [sent]))
+    copies.history.listings.append(Listing(copies[KEEPERS[1]], at, []))
+    assert copies.violated == (["failed jobs are listed"] if at == 60.0 else [])
+
+
+@pytest.mark.parametrize(
+    ("name", "at", "lost_at", "is_excused"),
+    [
+        (KEEPERS[1], 10.0, inf, True),
+        (KEEPERS[0], 10.0, inf, False),
+        (KEEPERS[1], 60.0, inf, False),
+        (KEEPERS[1], 60.0, 6.0, True),
+        (KEEPERS[1], 60.0, 40.0, False),
+    ],
+)
+def test_discarded_job_is_listed_only_until_the_keepers_can_know(
+    copies, name, at, lost_at, is_excused
+):
+    sent = confirm(copies, copies.publish(1.0, is_buggy=True))
+    copies.call("worker#1", sent, 1.0, "failed")
+    copies.history.resolutions.append(Resolution(sent, copies[KEEPERS[0]], 5.0, 5.0))
+    copies.history.disk_losses.append(Event("lost disk", KEEPERS[:1], lost_at, lost_at))
+    copies.history.listings.append(Listing(copies[name], at, [sent]))
+    assert copies.violated == ([] if is_excused else ["resolved jobs are not listed"])
+
+
+def test_kept_by_must_not_return_before_the_disks_have_the_job(copies):
+    copies.call("worker#1", confirm(copies, copies.publish(1.0), was_held=False), 2.0)
+    assert copies.violated == ["kept_by is true"]
+
+
+@pytest.mark.parametrize("count", [0, 1, 2])
+def test_kept_by_may_fail_only_if_two_keepers_are_away(copies, count):
+    copies.call("worker#1", confirm(copies, copies.publish(1.0), "NotCovered"), 2.0)
+    for name in KEEPERS[:count]:
+        copies.end(name, 0.5, is_graceful=False)
+    assert copies.violated == ([] if count == 2 else ["kept_by succeeds"])
+
+
+@pytest.mark.parametrize("count", [2, 3])
+@pytest.mark.parametrize("alarm", ["kept_expired", "group_dropped_abandoned", "health"])
+def test_confirmed_job_raises_an_alarm_only_if_all_keepers_are_away(copies, alarm, count):
+    copies.call("worker#1", confirm(copies, copies.publish(1.0)), 2.0)
+    for name in KEEPERS[:count]:
+        copies.end(name, 20.0, is_graceful=False)
+    if alarm == "health":
+        reasons = (f"group '{GROUP}' has no replica",)
+        copies.history.health.append(HealthSample(copies["api-1"], 30.0, reasons, is_final=False))
+    else:
+        copies["api-1" if alarm == "kept_expired" else "worker#1"].losses.append((30.0, alarm, 1))
+    assert len(copies.violated) == (count < 3)

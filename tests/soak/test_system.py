@@ -9,9 +9,12 @@ import pytest
 from plumtree_quic.driver.auth.sealer import Sealer
 from plumtree_quic.driver.private.key_relay import KeyRelay
 from plumtree_quic.driver.private.key_server import KeyServer
+from plumtree_quic.messages.copies import Verdict
 from plumtree_quic.messages.maps import Attribution
 from plumtree_quic.node.groups import group, parcels
 from plumtree_quic.node.keepers import adoption
+from plumtree_quic.node.keepers.comparisons import Comparisons
+from plumtree_quic.node.keepers.copies import Copies
 from plumtree_quic.node.keepers.keeper import Keeper
 from plumtree_quic.node.keepers.outbox import Outbox
 from plumtree_quic.node.maps.checks import EntryChecks
@@ -40,8 +43,10 @@ from tests.soak.system.plan import (
     SLOW_BYSTANDER,
     Plan,
     make_plan,
+    with_needs,
 )
 from tests.soak.system.policies import Policies
+from tests.soak.system.replacements import Replacements
 from tests.soak.system.run import run
 from tests.soak.system.scenarios import SCENARIOS
 
@@ -76,6 +81,10 @@ def test_scenario_keeps_every_invariant(name, seed):
         assert outcome.counts["retries of failed jobs"] > 0
     elif name == "fewer_instances":
         assert outcome.counts["adoptions"] == 1
+    elif name == "every_disk_is_lost":
+        assert outcome.counts["disks lost"] == 3
+        assert outcome.counts["jobs to refill"] > 0
+        assert outcome.counts["listed as failed"] > 0
     elif name == "partition":
         assert outcome.counts["repeated"] < outcome.counts["messages"] / 5
 
@@ -149,6 +158,16 @@ def test_durable_seed_keeps_every_invariant(seed):
     assert outcome.counts["blackouts"]
 
 
+@pytest.mark.parametrize("seed", sweep(range(4), ci=[0]))
+def test_seed_with_copies_keeps_every_invariant(seed):
+    features = with_needs({"copies", "crashes", "large", "failed_jobs"})
+    outcome = run(Plan(seed, features, publishers=1, readers=0, replicas=1, rate=2.0, steps=2))
+    assert_passed(outcome)
+    assert outcome.counts["kept_by ok"]
+    assert outcome.counts["publishers killed"]
+    assert outcome.counts["disks lost"] > 3
+
+
 @pytest.mark.parametrize(
     ("feature", "event"),
     [
@@ -198,9 +217,9 @@ def test_paused_process_runs_no_code():
     assert_passed(run(Plan(0, {"pauses"}, replicas=0), script))
 
 
-def test_default_seeds_select_every_feature_several_times():
+def test_default_seeds_select_every_feature_but_copies_several_times():
     plans = [make_plan(seed) for seed in range(DEFAULT_SEEDS)]
-    assert [name for name in FEATURES if sum(name in plan for plan in plans) < 4] == []
+    assert [name for name in FEATURES if sum(name in plan for plan in plans) < 4] == ["copies"]
 
 
 def test_features_can_be_forced_and_left_out():
@@ -372,6 +391,36 @@ def test_keeper_that_does_not_offer_is_noticed(monkeypatch, impatient, name):
     monkeypatch.setattr(KeptGroup, "next_due", lambda _: None)
     monkeypatch.setattr(KeptGroup, "_barriers", lambda *_: ())
     assert "no loss" in run_scenario(name).invariants
+
+
+async def never_fetch(*_):
+    pass
+
+
+def test_confirmed_job_that_is_lost_with_the_last_disk_is_noticed(monkeypatch, impatient):
+    monkeypatch.setattr(Comparisons, "_fetch", never_fetch)
+    monkeypatch.setattr(Replacements, "_lacking", lambda *_: [])
+    assert "confirmed jobs are kept" in run_scenario("every_disk_is_lost").invariants
+
+
+@pytest.mark.soak
+def test_keeper_that_does_not_refill_is_noticed(monkeypatch, impatient):
+    monkeypatch.setattr(Comparisons, "_fetch", never_fetch)
+    assert "keepers refill" in run_scenario("every_disk_is_lost").invariants
+
+
+@pytest.mark.soak
+def test_keepers_that_never_offer_their_jobs_are_noticed(monkeypatch, impatient):
+    monkeypatch.setattr(KeptGroup, "next_due", lambda _: None)
+    invariants = run_scenario("every_disk_is_lost").invariants
+    assert invariants >= {"confirmed jobs are kept", "keepers drain"}
+
+
+@pytest.mark.soak
+def test_premature_kept_by_is_noticed(monkeypatch, impatient):
+    monkeypatch.setattr(Copies, "_verdict", lambda *each: Verdict(each[-1].ranges, (), ""))
+    monkeypatch.setattr(Outbox, "has_room", lambda *_: False)
+    assert "kept_by is true" in run_scenario("every_disk_is_lost").invariants
 
 
 def test_unbounded_outbox_and_retry_in_another_group_are_noticed(monkeypatch):

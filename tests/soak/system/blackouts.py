@@ -49,7 +49,7 @@ class Blackouts:
             await self._random_blackout(
                 down_s, is_first=number == 0, is_graceful=kind == "all_stop"
             )
-        if "keeper" in plan:
+        if plan.keeper_names:
             await self._restart_keeper("archive", rng.uniform(0.0, 3.0))
 
     async def _aim(self):
@@ -77,7 +77,7 @@ class Blackouts:
         blackout = await self.begin(is_graceful=is_graceful)
         restarts = []
         if "keeper_faults" in self._plan:
-            roles = ("api", "api", "archive") if "keeper" in self._plan else ("api",)
+            roles = ("api", "api", "archive") if self._plan.keeper_names else ("api",)
             for _ in range(rng.randint(1, 2)):
                 restarts.append(self._restart_keeper(rng.choice(roles), rng.uniform(0.0, down_s)))
         if "adoption" in self._plan and is_first:

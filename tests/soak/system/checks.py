@@ -26,6 +26,11 @@
    its publisher had recorded as finished runs again or is listed as failed, no pending job is lost,
    and no loss alarm or security warning is false (finished.py). A named keeper, and a node that
    starts before those with stores, have exemptions.
+10. A job that `kept_by` has confirmed is handled or listed as failed, with no exemption, although
+    its publisher is killed and the keepers lose their disks one at a time. `kept_by` is true, and
+    succeeds if two keepers are in reach and have room. No publisher or replica that sees a keeper
+    reports such a job as lost (copies.py, losses.py). An empty keeper refills, and in the end all
+    keepers are empty (replacements.py).
 
 Secrecy has no exemptions.
 """
@@ -35,9 +40,10 @@ from math import inf
 
 import attrs
 
-from tests.soak.system import declared, events, finished, keepers, losses, order, waits
+from tests.soak.system import copies, declared, events, finished, keepers, losses, order, waits
 from tests.soak.system.exemptions import RECOVERY_S, Finding, first_use
 from tests.soak.system.history import GROUP, SPREAD_S
+from tests.soak.system.plan import KEEPERS
 from tests.soak.system.sites import has_path, serves_requests
 
 # The news of a handler takes this long to spread.
@@ -69,8 +75,12 @@ def stranded_job(history, sample):
     retention_s = history.plan.work_retention_s(name)
     for sent in losses.owed_to(history, GROUP):
         calls = history.calls_of(GROUP, sent)
+        if "copies" in history.plan:
+            is_keeper = name in KEEPERS and sent in history.kept_by and history.is_confirmed(sent)
+        else:
+            is_keeper = sent.publisher.name == name
         if (
-            sent.publisher.name == name
+            is_keeper
             and sample.process in keepers.processes_of(history, name, sent)
             and not keepers.adoptions_of(history, name, sent.began_at)
             and max(gone_at, sent.accepted_at) + 2 * keepers.RECOVERY_S < sample.at
@@ -188,6 +198,10 @@ CHECKS = (
     declared.check_retries,
     declared.check_refusals,
     declared.check_limit,
+    copies.check_confirmed,
+    copies.check_unlisted,
+    copies.check_publisher_health,
+    copies.check_kept_by,
     order.check_once,
     order.check_no_duplicates,
     order.check_exclusion,

@@ -16,7 +16,7 @@ NEARLY_FULL = 0.9 * SMALL_OUTBOX
 
 def check_kept(history):
     """A job is handled, dead-lettered, discarded or retried. There is no exemption."""
-    if not history.processes_of(GROUP):
+    if not history.processes_of(GROUP) or "copies" in history.plan:
         return
     for sent in losses.owed_to(history, GROUP):
         if keepers.is_declared(history, sent) and not _is_done(history, sent):
@@ -60,7 +60,7 @@ def check_listed(history):
 
 def check_unlisted(history):
     """A failed job is listed once its publisher has had time to hear of it."""
-    for sent in history.sent:
+    for sent in () if "copies" in history.plan else history.sent:
         calls = history.failed_calls(sent)
         if not calls or sent.accepted_at == inf:
             continue

@@ -18,7 +18,7 @@ from tests.soak.system.disk import Disk
 from tests.soak.system.history import REJOIN_S, WITNESS, Event, HealthSample, Partition, Process
 from tests.soak.system.instances import Instances
 from tests.soak.system.pauses import Pauses, owned_by
-from tests.soak.system.plan import INSTANCES, SMALL_OUTBOX
+from tests.soak.system.plan import INSTANCES, KEEPERS, SMALL_OUTBOX
 from tests.soak.system.policies import Policies
 from tests.soak.system.recounts import Recounts
 from tests.soak.system.renewal import Renewal
@@ -74,6 +74,7 @@ class Deployment:
         has_started: whether the initial nodes are ready.
         is_up: cleared while all nodes are down, so that no task of the rig needs to poll.
         nodes: the node of each process that has not ended.
+        lost_stores: the disks that keepers have lost.
         patches: undone when the run ends.
         before_start, after_start, before_stop, before_crash, before_end: functions to call with a
             process and its node. The last are also called for the nodes that outlive the run.
@@ -91,6 +92,7 @@ class Deployment:
         self.is_up.set()
         self.nodes = {}
         self.stores = {}
+        self.lost_stores = []
         self.before_start = []
         self.after_start = [_record_announcements]
         self.before_stop = []
@@ -179,6 +181,8 @@ class Deployment:
         process = Process(name, self.now())
         if self.history.cluster_restarts and "declared" in self.plan and "maps" not in self.plan:
             process.has_other_consumers = process.role not in ("api", "worker")
+        if name in KEEPERS:
+            process.has_other_consumers = False
         node = self._make_node(process)
         self.history.processes.append(process)
         self.nodes[process] = node

@@ -1,6 +1,7 @@
 """The store of a keeper. Keepers behave differently if their store is not durable."""
 
 from plumtree_quic import MemoryStore
+from plumtree_quic.ids import member_key
 from plumtree_quic.store.contract import Committed
 
 
@@ -12,9 +13,14 @@ def _unless_crashed(write):
 
 
 class Disk(MemoryStore):
-    """A durable store that commits each write in the next iteration of the event loop."""
+    """A durable store that commits each write in the next iteration of the event loop.
+
+    Attributes:
+        records: with "copies", the `DeclaredGroup` of each process that has used it.
+    """
 
     durable = True
+    records = ()
     _post = None
     _has_crashed = False
 
@@ -36,6 +42,17 @@ class Disk(MemoryStore):
     def crash(self):
         """Keep the ledgers and the outbox as they are, although the aborted node shuts down."""
         self._has_crashed = True
+
+    def has_job(self, message_id):
+        """Whether the outbox has all chunks of a job, and not only as an undeclared copy."""
+        stream = (member_key(message_id.origin), message_id.epoch)
+        span = (message_id.seq, message_id.seq)
+        if not any(record.count_jobs(stream, span) for record in self.records):
+            return False
+        for stored in self._outbox.between(stream, *span):
+            chunks = list(self._outbox.between(stream, *stored.bundle.chunk_range))
+            return len(chunks) >= stored.bundle.chunk_count
+        return False
 
     def _next_ticket(self):
         ticket = super()._next_ticket()

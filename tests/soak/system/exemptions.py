@@ -14,7 +14,7 @@ import attrs
 
 from tests.soak.system import events, keepers
 from tests.soak.system.history import ALWAYS, GROUP, SPREAD_S, WITNESS, Event
-from tests.soak.system.plan import ARCHIVE, INSTANCES, LARGE_BYTES
+from tests.soak.system.plan import ARCHIVE, COPIES, INSTANCES, KEEPERS, LARGE_BYTES
 from tests.soak.system.sites import HUB, has_path
 
 # The figures of the manual.
@@ -381,7 +381,7 @@ def blamed_for_three_failures(history, sent):
 @excuses("not kept")
 def no_copy_of_undeclared_job(history, sent):
     """Each keeper lacked a store, a path or the key, or `storage.work_retention` had passed."""
-    if "durable" not in history.plan:
+    if "durable" not in history.plan or "copies" in history.plan:
         return
     replicas = history.processes_of(GROUP)
     obstacles = [
@@ -397,6 +397,13 @@ def no_copy_of_undeclared_job(history, sent):
             reasons += tuple(reason for each in lapses for reason in each.reasons)
             event = Event(lapses[0].kind, [*names, *obstacle.names], since, obstacle.ended_at)
             yield event, reasons + ABANDONED + keepers.REASONS if reasons else UNNOTICED
+
+
+@excuses("not kept")
+def job_was_not_confirmed(history, sent):
+    """`kept_by` did not return, which told the publisher that the job may be lost."""
+    if "copies" in history.plan and not history.is_confirmed(sent):
+        yield Event("no confirmation", [sent.publisher.name], sent.began_at, inf), UNNOTICED
 
 
 @excuses("dead letter", "false report")
@@ -445,6 +452,17 @@ def replicas_out_of_reach(history, process, sent):
                 since = max(began_at, sent.began_at)
                 if lapse := keepers.lapse_of(history, process.name, sent, since):
                     yield Event(lapse.kind, [process.name], began_at, ended_at)
+
+
+@excuses("confirmed job")
+def no_keeper_in_sight(history, process, sent, at):
+    """A publisher or replica leaves alarms to the keepers only while it sees one of them."""
+    first = max(sent.began_at, at - keepers.REPORT_DELAY_S)
+    if process is sent.publisher or process.role == "worker":
+        cut_off = events.partitions_of(history, [process])
+        yield from (each for each in cut_off if each.overlaps(first, at))
+        if all(keepers.is_away(history, name, first, at) for name in KEEPERS):
+            yield Event("no keeper", KEEPERS, first, at)
 
 
 @excuses("overdue")
@@ -1002,6 +1020,22 @@ def adoption_left_two_copies(history, listing, resolution):
                     yield crash
 
 
+@excuses("listed again")
+def resolution_had_not_spread(history, listing, resolution):
+    """The keepers had yet to compare, or the one that resolved the job lost its disk first."""
+    if "copies" not in history.plan:
+        return
+    name = resolution.process.name
+    compared_at = keepers.compared_at(history, resolution.ended_at)
+    if listing.process.name != name and listing.at < compared_at:
+        yield Event("transit", [name], resolution.ended_at, compared_at)
+    for loss in history.disk_losses:
+        if name in loss.names and resolution.ended_at <= loss.began_at < min(
+            compared_at, listing.at
+        ):
+            yield loss
+
+
 # --- a node is not healthy ------------------------------------------------------------------------
 
 
@@ -1149,6 +1183,24 @@ def job_failed_first(history, confirmation):
     for call in history.failed_calls(sent) if confirmation.is_dropped else ():
         if call.ended_at < sent.accepted_at + confirmation.timeout_s:
             yield Event("failing call", [call.process.name], call.started_at, call.ended_at)
+
+
+@excuses("not confirmed")
+def too_few_keepers_could_confirm(history, confirmation):
+    """The publisher ended or was cut off, or two keepers were away or full."""
+    sent = confirmation.sent
+    publisher = sent.publisher
+    first, last = sent.began_at, sent.accepted_at + confirmation.timeout_s
+    if publisher.served_until < last:
+        yield events.end_of(publisher)
+    for partition in events.partitions_of(history, [publisher]):
+        if partition.overlaps(first - SPREAD_S, last):
+            yield partition
+    away = [name for name in KEEPERS if keepers.is_away(history, name, first - SPREAD_S, last)]
+    if len(KEEPERS) - len(away) < COPIES:
+        yield Event("no keeper", away, first, last)
+    if "full_outbox" in history.plan and "full" in confirmation.error:
+        yield Event("full outbox", KEEPERS, first, last)
 
 
 # --- a change to a map is lost --------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""An operator who lists each publisher's failed jobs, and retries or discards them."""
+"""An operator who lists the failed jobs of each outbox, and retries or discards them."""
 
 import asyncio
 import contextlib
@@ -6,6 +6,7 @@ import contextlib
 from plumtree_quic import NodeClosed
 from tests.soak.system.history import GROUP, Listing, Resolution
 from tests.soak.system.pauses import owned_by
+from tests.soak.system.plan import KEEPERS
 
 INTERVAL_S = 2.5
 
@@ -38,6 +39,8 @@ class Operator:
 
     async def _visit(self, process, node):
         jobs = await self._list(process, node)
+        if "copies" in self._history.plan and process.name != KEEPERS[0]:
+            return  # retries on two keepers would both run
         chosen = [sent for sent in jobs if self._rng.random() < self.resolved_share]
         if not chosen:
             return

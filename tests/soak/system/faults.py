@@ -8,7 +8,7 @@ the witness or the hub, and always leave a replica that has the backlog.
 import asyncio
 from math import inf
 
-from tests.soak.system.plan import BANDWIDTH, DISRUPTIONS, LARGE_BYTES, SMALL_OUTBOX
+from tests.soak.system.plan import ARCHIVE, BANDWIDTH, DISRUPTIONS, LARGE_BYTES, SMALL_OUTBOX
 from tests.soak.system.policies import CHANGING_READERS, NEW_READER, make_version
 
 TARGET_ROLES = ("api", "reader", "worker")
@@ -29,6 +29,7 @@ class Faults:
         self._history = deployment.history
         self._plan = deployment.plan
         self._rng = self._plan.rng("faults")
+        self._roles = (*TARGET_ROLES, ARCHIVE) if "copies" in self._plan else TARGET_ROLES
         self._latency_s = 0.0005
 
     def degrade_network(self):
@@ -92,7 +93,7 @@ class Faults:
         rng = self._plan.rng("spy")
         while True:
             await asyncio.sleep(rng.expovariate(0.5))
-            if processes := self._deployment.running("spy", "hub", *TARGET_ROLES):
+            if processes := self._deployment.running("spy", "hub", *self._roles):
                 self._secrecy.ask_for_all_keys(rng.choice(processes))
 
     # --- aiming -----------------------------------------------------------------------------------
@@ -178,11 +179,11 @@ class Faults:
             await self._deployment.stop(process)
 
     async def _restart(self):
-        if process := await self._aim(*TARGET_ROLES):
+        if process := await self._aim(*self._roles):
             await self.restart(process, self._rng.uniform(0.0, 6.0))
 
     async def _drain(self):
-        if process := await self._aim(*TARGET_ROLES):
+        if process := await self._aim(*self._roles):
             await self.restart(process, 0.5, drained_s=self._rng.uniform(0.0, 6.0))
 
     async def restart(self, process, down_s, drained_s=None):
@@ -237,7 +238,7 @@ class Faults:
 
     async def _crash(self):
         deployment, rng = self._deployment, self._rng
-        process = await self._aim(*TARGET_ROLES, may_be_busy=True)
+        process = await self._aim(*self._roles, may_be_busy=True)
         if process is None:
             return
         await deployment.crash(process)
@@ -251,7 +252,7 @@ class Faults:
 
     async def _cut_off(self, process, duration_s):
         names = {process.name}
-        if self._rng.random() < 0.3 and (others := self._deployment.serving(*TARGET_ROLES)):
+        if self._rng.random() < 0.3 and (others := self._deployment.serving(*self._roles)):
             names.add(self._rng.choice(others).name)
         with self._deployment.partition(*sorted(names)):
             await asyncio.sleep(duration_s)
@@ -265,7 +266,7 @@ class Faults:
         return process
 
     async def _partition(self):
-        if process := await self._any_target(*TARGET_ROLES):
+        if process := await self._any_target(*self._roles):
             await self._cut_off(process, self._rng.choice((1.0, 4.0, 12.0, 25.0)))
 
     async def _restart_publisher_in_partition(self):
@@ -273,11 +274,11 @@ class Faults:
             await asyncio.gather(self._cut_off(process, 12.0), self._restart_publisher(2.0))
 
     async def _outage(self):
-        if process := await self._any_target(*TARGET_ROLES):
+        if process := await self._any_target(*self._roles):
             await self._cut_off(process, self._rng.uniform(25.0, 40.0))
 
     async def _pause(self):
-        process = await self._any_target(*TARGET_ROLES)
+        process = await self._any_target(*self._roles)
         if process and not self._deployment.pauses.is_paused(process):
             await self._deployment.pause(process, self._rng.choice((0.5, 3.0, 12.0, 25.0)))
 

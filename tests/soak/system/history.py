@@ -1,6 +1,7 @@
 """The record of a run. Times are virtual seconds since it began, and `inf` means never."""
 
 import itertools
+import re
 from collections import Counter, defaultdict
 from math import inf
 
@@ -229,10 +230,11 @@ class Resolution:
 
 @attrs.define(eq=False)
 class Confirmation:
-    """A call of `accepted_by`. `outcome` is "ok", or the name of its error.
+    """A call of `accepted_by` or `kept_by`. `outcome` is "waiting", "ok", or the name of its error.
 
     Attributes:
-        was_held: whether a replica had held the message when the call returned.
+        was_held: whether a replica had held the message when the call returned. For `kept_by`,
+            whether enough disks had it, or it was closed.
         is_dropped: whether the error says that a replica has dropped it.
     """
 
@@ -241,6 +243,7 @@ class Confirmation:
     outcome: str
     was_held: bool
     is_dropped: bool = False
+    error: str = ""
 
 
 @attrs.define(eq=False)
@@ -304,6 +307,8 @@ class History:
         slowdowns: when a member's downlink was below the traffic.
         other_group: the messages for which the witness's own group has called its function.
         adoptions: when an instance opened the store of its sibling, which the event names.
+        kept_by: the call of `kept_by` for each job.
+        disk_losses: the periods from the loss of a keeper's disk until it had refilled.
         audiences: the identities that may read each private message, by its ID.
         sources: the message that each dead letter repeats, by the dead letter's ID.
         keys: the keys of each private message, by its ID, with the readers at the time of their
@@ -335,6 +340,8 @@ class History:
     other_group: list[Sent] = attrs.field(factory=list)
     adoptions: list[Event] = attrs.field(factory=list)
     confirmations: list[Confirmation] = attrs.field(factory=list)
+    kept_by: dict[Sent, Confirmation] = attrs.field(factory=dict)
+    disk_losses: list[Event] = attrs.field(factory=list)
     requests: list[Request] = attrs.field(factory=list)
     map_writes: list[MapWrite] = attrs.field(factory=list)
     audiences: dict[MessageId, set[str]] = attrs.field(factory=dict)
@@ -361,10 +368,21 @@ class History:
 
     def sent_of(self, message):
         """Return the record of a message that has a number. A retry has that of its original."""
-        sent = self.sent[int(message.headers["number"])]
+        number = message.headers["number"]
+        if "count" in message.headers:  # the messages of a batch share their headers
+            number = re.search(rb"\d+", message.payload)[0]
+        sent = self.sent[int(number)]
         if "replay.id" not in message.headers or "dead-letter.id" in message.headers:
             return sent
         return next(each for each in self.sent if each.original is sent and each.id == message.id)
+
+    def with_retries(self, sent):
+        return [sent, *(each for each in self.sent[sent.number :] if each.original is sent)]
+
+    def is_confirmed(self, sent):
+        """Whether `kept_by` has returned for a job, or for the one that it retries."""
+        confirmation = self.kept_by.get(sent.original or sent)
+        return confirmation is not None and confirmation.outcome == "ok"
 
     def calls_of(self, consumer, sent):
         return self.calls[consumer].get(sent.number, [])

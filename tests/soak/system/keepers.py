@@ -12,7 +12,7 @@ import attrs
 from plumtree_quic.proto.keepers.kept_group import CALL_TIMEOUT_S
 from tests.soak.system import events
 from tests.soak.system.history import GROUP, SPREAD_S, WITNESS
-from tests.soak.system.plan import ARCHIVE, INSTANCES
+from tests.soak.system.plan import ARCHIVE, INSTANCES, KEEPERS
 from tests.soak.system.sites import has_path
 
 # The time that a keeper needs to find a ready replica, and to hand over its messages.
@@ -21,6 +21,8 @@ RECOVERY_S = 5.0
 MEETING_S = 2.0
 # `Delegate.on_loss` is called at most every 10 s, and stores expire messages in batches.
 REPORT_DELAY_S = 15.0
+# Keepers compare every 5 s. A retry is fetched in one round, and can be closed in the next.
+COMPARISON_S = 15.0
 REASONS = ("kept_expired", "kept_abandoned", "kept_dropped")
 
 
@@ -34,11 +36,16 @@ class Lapse:
 
 def keepers_of(history, sent):
     """Return the names of a message's keepers."""
-    return [sent.publisher.name, *([ARCHIVE] if "keeper" in history.plan else [])]
+    return [sent.publisher.name, *history.plan.keeper_names]
 
 
 def is_declared(history, sent):
-    """Whether a job's publisher has declared the group, and its disk is in use at the end."""
+    """Whether a job's publisher has declared the group, and its disk is in use at the end.
+
+    With "copies", whether the keepers have confirmed it.
+    """
+    if "copies" in history.plan:
+        return history.is_confirmed(sent)
     return history.plan.declares(sent.publisher.name) and any(
         each.identity == sent.publisher.identity and each.ended_at == inf
         for each in history.processes
@@ -110,6 +117,15 @@ def handed_over_at(history, name, since, duration_s=RECOVERY_S):
         if began_at < since + duration_s:
             since = max(since, ended_at)
     return since + duration_s
+
+
+def compared_at(history, since):
+    """Return when all three keepers have first been together for `COMPARISON_S`, after `since`."""
+    absences = [each for name in KEEPERS for each in absences_of(history, name)]
+    for began_at, ended_at in sorted(absences):
+        if began_at < since + COMPARISON_S:
+            since = max(since, ended_at)
+    return since + COMPARISON_S
 
 
 def lapse_of(history, name, sent, since):

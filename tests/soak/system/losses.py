@@ -35,7 +35,7 @@ def check_delivery(history):
             if is_settled(history, consumer, sent):
                 continue
             if consumer == GROUP and keepers.is_declared(history, sent):
-                continue  # see declared.py
+                continue  # see declared.py and copies.py
             found = list(uses_for_loss(history, consumer, sent))
             calls = ", ".join(map(str, history.calls_of(consumer, sent))) or "none"
             text = f"{consumer} lacks {sent}; calls: {calls}"
@@ -98,7 +98,10 @@ def reportable(history, process, at, reason, counted):
     for sent in messages:
         if sent.began_at > at or sent in counted or sent.refused_at < inf:
             continue
-        if is_about_jobs:
+        is_about_group = is_about_jobs or (reason in UNFINISHED and process.role == "worker")
+        if is_about_group and history.is_confirmed(sent):
+            use = first_use("confirmed job", history, process, sent, at)
+        elif is_about_jobs:
             use = _use_for_job(history, process, sent)
         elif reason in UNFINISHED:
             is_owed = sent.number >= 0 and (sent.is_job or process.role == WITNESS)

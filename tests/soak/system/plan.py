@@ -20,6 +20,9 @@ SLOW_DOWNLINKS = (SLOW_TRAFFIC // 2, SLOW_TRAFFIC // 6, SLOW_TRAFFIC // 16)
 RETRIES = 2
 READER_CONCURRENCY = 10
 ARCHIVE = "archive"  # the named keeper
+KEEPERS = tuple(f"{ARCHIVE}#{number}" for number in (1, 2, 3))  # its instances, with "copies"
+COPIES = 2  # that `kept_by` waits for
+KEPT_BY_TIMEOUT_S = 10.0
 BATCH = "batch"  # the role of the publishers that send one burst
 SLOW_BYSTANDER = "bystander-slow"
 INSTANCES = ("api-web#1", "api-web#2")  # publishers that share a state directory
@@ -167,13 +170,23 @@ DURABLE_FEATURES = {
         needs=("durable",),
         excludes=("sites", "many_nodes"),  # a keeper needs a link to a replica; CPU time
     ),
+    "copies": Feature(
+        0.0,  # it replaces the publishers' stores, so only `--with copies` selects it
+        "three keepers declare the group and lose their disks, and publishers call kept_by()",
+        needs=("declared",),
+        excludes=(
+            *("stores", "maps", "adoption", "full_restart"),  # these need publishers' disks
+            "keeper",
+            "old_backlog",  # which slows failure detection down
+        ),
+    ),
 }
 FEATURES |= DURABLE_FEATURES
 # The features that break an assumption of rule 1; see checks.py.
 FAULTS = (
     *DISRUPTIONS,
     *("dead_letters", "scale_to_zero", "all_crash", "keeper_faults", "expiry"),
-    *("long_outage", "failed_jobs", "adoption", "full_restart"),
+    *("long_outage", "failed_jobs", "adoption", "full_restart", "copies"),
     *("policies", "own_policies", "new_readers", "sites", "star", "slow_member"),
 )
 KEEPER_RESTARTS = ("restarts", "drain", "bursts")
@@ -255,8 +268,17 @@ class Plan:
         names = [f"api-{number + 1}" for number in range(self.publishers)]
         return [names[0], *INSTANCES] if "adoption" in self else names
 
+    @property
+    def keeper_names(self):
+        """The names of the named keepers."""
+        if "copies" in self:
+            return list(KEEPERS)
+        return [ARCHIVE] if "keeper" in self else []
+
     def declares(self, name):
         """Whether a node calls `keep_for`."""
+        if "copies" in self:
+            return name in KEEPERS
         return "declared" in self and name.startswith("api")
 
     def has_store(self, name):
@@ -367,6 +389,8 @@ def make_plan(seed, forced=(), without=(), *, is_graceful=False):
         steps=rng.randint(4, 8),
         is_graceful=is_graceful,
     )
+    if "copies" in plan:  # its runs are longer, and have three more nodes
+        plan = attrs.evolve(plan, rate=2.0, publishers=2)
     if "backlog" in plan or "results" in plan:
         # About twice the time that would let the replicas keep up.
         parallel = min(plan.replicas * plan.concurrency, plan.keys)

@@ -74,7 +74,7 @@ class Policies:
             version = make_version(["spy"], ["spy"])
         elif "own_policies" in self._plan:
             version = self._variant(version, name)
-        if "keeper" in self._plan:
+        if self._plan.keeper_names:
             readers = {topic: names | {ARCHIVE} for topic, names in version.readers.items()}
             version = attrs.evolve(version, readers=readers)
         if version not in self._installed:

@@ -10,7 +10,7 @@ import attrs
 
 from plumtree_quic.testing import cluster, run_in_virtual_time
 from tests.rigs.virtual_time import START_TIME
-from tests.soak.system import checks, declared, finished, losses, renewal
+from tests.soak.system import checks, copies, declared, finished, losses, renewal
 from tests.soak.system.blackouts import Blackouts
 from tests.soak.system.cluster_restarts import ClusterRestarts
 from tests.soak.system.deployment import Deployment
@@ -19,7 +19,8 @@ from tests.soak.system.faults import Faults
 from tests.soak.system.history import GROUP, REJOIN_S, WITNESS, History
 from tests.soak.system.maps import maps_of
 from tests.soak.system.overload import Overload
-from tests.soak.system.plan import ARCHIVE, SLOW_BYSTANDER, Plan
+from tests.soak.system.plan import SLOW_BYSTANDER, Plan
+from tests.soak.system.replacements import Replacements
 from tests.soak.system.secrecy import Secrecy
 from tests.soak.system.sites import HUB
 from tests.soak.system.trace import Trace
@@ -67,6 +68,9 @@ class System:
         self.blackouts = Blackouts(self.deployment, self.workload)
         self.overload = Overload(self.deployment, self.workload)
         self.operator = Operator(self.deployment)
+        self.replacements = Replacements(
+            self.deployment, self.workload, self.faults, self.blackouts
+        )
         self._renewing = None
 
     async def start(self):
@@ -83,8 +87,7 @@ class System:
             names.append(SLOW_BYSTANDER)
         if plan.has_spy:
             names.append("spy")
-        if "keeper" in plan:
-            names.append(ARCHIVE)
+        names += plan.keeper_names
         starts = [deployment.spawn(deployment.add_replica()) for _ in range(plan.replicas)]
         for name in names:
             starts.append(deployment.spawn(deployment.start(name)))
@@ -118,8 +121,12 @@ class System:
         for publisher in deployment.serving("api"):  # only a later message reveals a gap
             await self.workload.publish(publisher, topic="news", size=20)
         checks_of_maps = (each.check() for each in self.maps)
-        handled = self._until_handled((losses.check_delivery, declared.check_kept))
+        handled = self._until_handled(
+            (losses.check_delivery, declared.check_kept, copies.check_confirmed)
+        )
         await asyncio.gather(self._observe(), handled, *checks_of_maps)
+        if "copies" in self.plan:
+            await self.replacements.until_drained(PATIENCE_S)
 
     async def restart_cluster(self):
         deployment = self.deployment
@@ -167,7 +174,11 @@ async def random_script(system):
     background += [deployment.spawn(each.write()) for each in system.maps]
     overload = system.overload.start()
     async with system.workload.traffic():
-        if "durable" in plan:
+        if "copies" in plan:
+            parts = (system.faults, system.blackouts, system.replacements)
+            await asyncio.gather(*(each.inject() for each in parts))
+            await system.replacements.replace_everything()
+        elif "durable" in plan:
             await asyncio.gather(system.faults.inject(), system.blackouts.inject())
         else:
             await system.faults.inject()

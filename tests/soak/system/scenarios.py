@@ -498,3 +498,14 @@ async def fewer_instances(system):
 async def everything_restarts(system):
     """All nodes stop gracefully with finished and pending jobs, and fewer start in random order."""
     await system.workload.burst(system.deployment.process(INSTANCES[1]), 10)
+
+
+# --- keepers that confirm jobs --------------------------------------------------------------------
+
+
+@scenario("copies private failed_jobs", **SMALL_SHOP)
+async def every_disk_is_lost(system):
+    """While no replica runs, the publisher is killed, and each keeper in turn loses its disk."""
+    system.operator.resolved_share = 0.0
+    await system.workload.burst(system.deployment.process("api-1"), 2, is_buggy=True)
+    await system.replacements.replace_everything()

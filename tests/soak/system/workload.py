@@ -32,9 +32,18 @@ from plumtree_quic import (
 from plumtree_quic.node.rpc.routing import Router
 from plumtree_quic.proto.keepers.kept_group import DROPPED
 from tests.rigs import inside
+from tests.soak.system import copies
 from tests.soak.system.history import ALWAYS, EVICTION, GROUP, Call, Confirmation, Request, Sent
 from tests.soak.system.pauses import owned_by
-from tests.soak.system.plan import ARCHIVE, BANDWIDTH, LARGE_BYTES, READER_CONCURRENCY
+from tests.soak.system.plan import (
+    ARCHIVE,
+    BANDWIDTH,
+    BATCH,
+    COPIES,
+    KEPT_BY_TIMEOUT_S,
+    LARGE_BYTES,
+    READER_CONCURRENCY,
+)
 from tests.soak.system.policies import DEAD_LETTERS, PRIVATE_TOPICS, PUBLIC_TOPIC
 from tests.soak.system.sites import serves_requests
 
@@ -49,6 +58,7 @@ REFAILING_SHARE = 0.25  # of the retries of a failed job
 CONFIRMED_SHARE = 0.3
 OTHER_GROUP = "shipping"
 REPLICAS = "/node/worker*"
+PUBLISHERS = ("/node/api*", f"/node/{BATCH}*")
 MAX_TRAFFIC_S = 60.0  # limits the cost of a run in which a node never becomes ready
 
 
@@ -89,6 +99,7 @@ class Workload:
         self._rng = self._plan.rng("workload")
         self._receipt_rng = self._plan.rng("receipts")
         self._now = deployment.now
+        self._unsigned = {}  # the rest of each batch, by its first number
         self.work_s = self._plan.work_s
         self.max_work_s = inf
         self.publishes_results = "results" in self._plan
@@ -107,8 +118,22 @@ class Workload:
 
     async def publish(self, process, *, topic=None, key=None, **traits):
         """Publish one message, with random values for the fields of `Sent` that are not given."""
-        plan, rng = self._plan, self._rng
         await self._deployment.until_resumed(process)
+        sent = self._record_message(process, topic, key, **traits)
+        await self._broadcast(process, [sent])
+        return sent
+
+    async def publish_many(self, process, count):
+        """Publish random messages of one topic and key with `broadcast_many`."""
+        await self._deployment.until_resumed(process)
+        first = self._record_message(process, None, None)
+        rest = [self._record_message(process, first.topic, first.key) for _ in range(count - 1)]
+        self._unsigned[first.number] = iter([first, *rest])
+        self._history.counts["batches"] += 1
+        await self._broadcast(process, [first, *rest])
+
+    def _record_message(self, process, topic, key, **traits):
+        plan, rng = self._plan, self._rng
         sent = Sent(
             len(self._history.sent),
             process,
@@ -120,15 +145,27 @@ class Workload:
         if "full_outbox" in plan:  # the publishers' stores must hold all chunks
             sent.size = min(sent.size, LARGE_BYTES[0])
         self._history.sent.append(sent)
+        return sent
+
+    async def _broadcast(self, process, batch):
+        plan, sent = self._plan, batch[0]
         node = self._deployment.nodes.get(process)
         if node is None:
-            return sent
+            return
         headers = {"number": str(sent.number), "key": sent.key}
         try:
             with owned_by(process):
-                receipt = await node.broadcast(payload_of(sent), sent.topic, headers=headers)
+                if len(batch) == 1:
+                    receipt = await node.broadcast(payload_of(sent), sent.topic, headers=headers)
+                else:
+                    headers["count"] = str(len(batch))
+                    payloads = map(payload_of, batch)
+                    receipt = await node.broadcast_many(payloads, sent.topic, headers=headers)
                 sent.id = receipt.id
-                sent.accepted_at = self._now()
+                for each in batch:
+                    each.accepted_at = self._now()
+                if "copies" in plan and sent.is_job:
+                    self._deployment.spawn(self._wait_for_keepers(batch, receipt))
                 is_eligible = "receipts" in plan and sent.is_job
                 if is_eligible and self._receipt_rng.random() < CONFIRMED_SHARE:
                     self._deployment.spawn(self._confirm(sent, receipt))
@@ -137,7 +174,24 @@ class Workload:
             self._history.counts["refused by a full outbox"] += 1
         except NodeClosed:
             pass
-        return sent
+
+    async def _wait_for_keepers(self, batch, receipt):
+        deployment, history = self._deployment, self._history
+        timeout_s = KEPT_BY_TIMEOUT_S
+        for sent in batch:
+            history.kept_by[sent] = Confirmation(sent, timeout_s, "waiting", was_held=False)
+        outcome = "ok"
+        text = ""
+        try:
+            await receipt.kept_by(f"/node/{ARCHIVE}", group=GROUP, copies=COPIES, timeout=timeout_s)
+        except (NotCovered, NodeClosed) as error:
+            outcome = type(error).__name__
+            text = str(error)
+        history.counts[f"kept_by {outcome}"] += len(batch)
+        disks = [*deployment.stores.values(), *deployment.lost_stores]
+        for sent in batch:
+            was_held = outcome == "ok" and copies.is_kept(history, sent, disks)
+            history.kept_by[sent] = Confirmation(sent, timeout_s, outcome, was_held, error=text)
 
     async def _confirm(self, sent, receipt):
         timeout_s = self._receipt_rng.choice((2.0, 10.0, 10.0))
@@ -201,6 +255,11 @@ class Workload:
             return
         history = self._history
         sent = history.sent[int(headers["number"])]
+        if "count" in headers and "replay.id" in headers:
+            batch = history.sent[sent.number : sent.number + int(headers["count"])]
+            sent = next((each for each in batch if str(each.id) == headers["replay.id"]), sent)
+        elif "count" in headers:
+            sent = next(self._unsigned[sent.number])
         if "replay.id" in headers:
             if (headers["replay.id"], headers.get("replay.group")) != (str(sent.id), GROUP):
                 history.violations.append(("intact", f"the retry of {sent} has {headers}"))
@@ -259,6 +318,8 @@ class Workload:
         dice = self._rng.random()
         if dice < 0.1:
             await self.publish(process, topic="news")  # leaves holes in the sequence of orders
+        elif dice < 0.2 and "copies" in self._plan:
+            await self.publish_many(process, 4)
         elif dice < 0.25:
             await self.burst(process, 4)  # several topics in one bundle
         elif dice < 0.5 and "rpc" in self._plan:
@@ -292,7 +353,7 @@ class Workload:
             options |= {"group": GROUP, "replicas": REPLICAS}
             if "durable" in plan:
                 options["durable"] = True
-            if "keeper" in plan:
+            if plan.keeper_names:
                 options["keepers"] = f"/node/{ARCHIVE}"
             node.subscriber(ORDERS, handle, concurrency=plan.concurrency, **options)
         elif process.name == "reader-2":
@@ -304,7 +365,8 @@ class Workload:
             if "failed_jobs" in plan:
                 node.subscriber(ORDERS, self._ship, group=OTHER_GROUP)
         elif plan.declares(process.name):
-            node.keep_for(GROUP, topics=ORDERS, replicas=REPLICAS)
+            others = {"publishers": PUBLISHERS} if "copies" in plan else {}
+            node.keep_for(GROUP, topics=ORDERS, replicas=REPLICAS, **others)
         elif process.role == "spy":
             node.subscriber(None, partial(self._witness, process))
         if "rpc" in plan and serves_requests(plan, process):
