@@ -10,6 +10,7 @@ import subprocess
 import sys
 from base64 import b64decode
 from pathlib import Path
+from string import Template
 
 import jsonschema
 import kubernetes_validate
@@ -19,16 +20,19 @@ from plumtree_quic import QuicConfig
 from plumtree_quic.admin.http import PROBE_PATHS
 from plumtree_quic.cli.main import COMMANDS, group
 from plumtree_quic.config import Settings
+from plumtree_quic.config.keep_for import parse_keep_for
 from plumtree_quic.ids import NodeId
-from tests.rigs.kustomize import build, documents
+from tests.rigs.kustomize import build, documents, identity
 
 DIRECTORY = Path(__file__).parents[2] / "deploy" / "kubernetes"
 NODE_VARIANTS = ("autoscaling", "cert-manager", "secrets", "spire", "workers")
-VARIANTS = (*NODE_VARIANTS, "benchmark")
+# Each of these adds named keepers to the variant of the same name.
+KEEPERS = ("keepers/cert-manager", "keepers/secrets", "keepers/spire")
+VARIANTS = (*NODE_VARIANTS, *KEEPERS, "benchmark")
 # The "workers" variant has a second workload, which `objects_of` returns under this name.
 BILLING = "workers/billing"
 # Every workload but the benchmark, which runs to completion and is never probed or restarted.
-SERVICES = (*NODE_VARIANTS, BILLING)
+SERVICES = (*NODE_VARIANTS, *KEEPERS, BILLING)
 
 # From the reference documentation of cert-manager (v1) and its csi-driver.
 CERT_MANAGER_FIELDS = {
@@ -53,8 +57,11 @@ CSI_ATTRIBUTES = {
 def objects_of(variant):
     """Return a variant's objects, with only one of its workloads."""
     omitted = {"workers": "Deployment", BILLING: "StatefulSet"}.get(variant)
-    objects = build(DIRECTORY / variant.partition("/")[0])
-    return [each for each in objects if each["kind"] != omitted]
+    if omitted is None:
+        return build(DIRECTORY / variant)
+    keepers = build(DIRECTORY / "keepers" / "cert-manager")
+    objects = build(DIRECTORY / "workers")
+    return [each for each in objects if each["kind"] != omitted and each not in keepers]
 
 
 def one(objects, kind):
@@ -78,15 +85,17 @@ def node_container(objects):
     return found
 
 
-def environment(container):
+def environment(container, name="plumtree-0", address="10.1.2.3"):
     """Return the container's environment, including the values that the kubelet fills in."""
-    filled = {"status.podIP": "10.1.2.3", "metadata.name": "plumtree-0"}
-    return {
-        each["name"]: each["value"]
-        if "value" in each
-        else filled[each["valueFrom"]["fieldRef"]["fieldPath"]]
-        for each in container.get("env", ())
-    }
+    filled = {"status.podIP": address, "metadata.name": name, "metadata.namespace": "messages"}
+    env = {}
+    for each in container.get("env", ()):
+        if "value" in each:
+            # A value can refer only to the variables before it.
+            env[each["name"]] = re.sub(r"\$\((\w+)\)", lambda found: env[found[1]], each["value"])
+        else:
+            env[each["name"]] = filled[each["valueFrom"]["fieldRef"]["fieldPath"]]
+    return env
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
@@ -103,8 +112,11 @@ def test_every_object_matches_its_schema(variant):
 
 
 def test_every_manifest_belongs_to_a_variant():
-    referenced = {DIRECTORY / "secrets" / "certificates.yaml"}
-    for kustomization in DIRECTORY.glob("*/kustomization.yaml"):
+    referenced = {
+        DIRECTORY / "secrets" / "certificates.yaml",
+        DIRECTORY / "keepers" / "secrets" / "certificate.yaml",
+    }
+    for kustomization in DIRECTORY.rglob("kustomization.yaml"):
         (content,) = documents(kustomization)
         referenced |= {
             kustomization,
@@ -142,8 +154,9 @@ def test_kubelet_probes_match_the_nodes_probe_endpoints(variant):
 
 @pytest.mark.slow
 def test_every_workload_is_checked():
-    directories = {each.parent.name for each in DIRECTORY.glob("*/kustomization.yaml")}
-    assert directories == {*VARIANTS, "base", "common"}
+    directories = {each.parent for each in DIRECTORY.rglob("kustomization.yaml")}
+    bases = ("base", "common", "keepers/base")
+    assert directories == {DIRECTORY / each for each in (*VARIANTS, *bases)}
     checked = [workload(objects_of(variant)) for variant in (*SERVICES, "benchmark")]
     for variant in VARIANTS:
         for each in build(DIRECTORY / variant):
@@ -196,9 +209,11 @@ def test_ports_names_and_labels_agree(variant):
     if controller["kind"] != "Deployment":
         count = controller["spec"].get("replicas") or controller["spec"]["completions"]
         assert name == (controller["spec"].get("serviceName") or pod(objects)["subdomain"])
-        names = {
+        names |= {
             f"{controller['metadata']['name']}-{number}.{name}:7946" for number in range(count)
         }
+    if variant in KEEPERS:
+        names.add(f"{one(build(DIRECTORY / 'common'), 'Service')['metadata']['name']}:7946")
     assert set(environment(container)["PLUMTREE_SEEDS"].split(",")) <= names
 
 
@@ -362,14 +377,14 @@ def test_spire_schema_rejects_invalid_resources(wrong):
 
 def test_spire_gives_each_pod_its_own_identity():
     objects = build(DIRECTORY / "spire")
-    identity = one(objects, "ClusterSPIFFEID")["spec"]
+    spiffe_id = one(objects, "ClusterSPIFFEID")["spec"]
     labels = workload(objects)["spec"]["template"]["metadata"]["labels"]
-    assert identity["podSelector"]["matchLabels"].items() <= labels.items()
+    assert spiffe_id["podSelector"]["matchLabels"].items() <= labels.items()
     uris = {
         re.sub(
             r"\{\{ (\S+) \}\}",
             lambda found, pod=pod: {".TrustDomain": "prod", **pod}[found[1]],
-            identity["spiffeIDTemplate"],
+            spiffe_id["spiffeIDTemplate"],
         )
         for pod in (
             {".PodMeta.Namespace": namespace, ".PodMeta.Name": name}
@@ -379,11 +394,11 @@ def test_spire_gives_each_pod_its_own_identity():
     }
     assert len({NodeId.parse(uri) for uri in uris}) == 4
     # A controller that has a class ignores resources without one.
-    assert identity["className"]
+    assert spiffe_id["className"]
     # The helper writes the files that the node reads, and must be able to overwrite them.
     helper = one(objects, "ConfigMap")["data"]["helper.conf"]
     written = dict(re.findall(r'^(\w+) = "?([^"\n]+)"?$', helper, re.MULTILINE))
-    assert written["hint"] == identity["hint"]
+    assert written["hint"] == spiffe_id["hint"]
     env = environment(node_container(objects))
     for key, name in (
         ("PLUMTREE_CERT", "svid_file_name"),
@@ -432,6 +447,8 @@ def test_workers_have_no_state_and_share_the_keepers_settings():
     of_keepers, of_workers = (environment(node_container(each)) for each in (keepers, workers))
     assert Settings.read(of_workers).node.state_dir is None
     assert of_workers.pop("PLUMTREE_INSTANCE") == "auto"
+    # Workers must be able to join when only the named keepers are left.
+    assert of_workers.pop("PLUMTREE_SEEDS") == of_keepers["PLUMTREE_SEEDS"] + ",keeper:7946"
     assert of_workers.items() <= of_keepers.items()
     certificates = []
     for objects in (keepers, workers):
@@ -451,7 +468,7 @@ def test_network_policy_selects_both_workloads_and_each_selects_only_its_own_pod
         assert not other["selector"]["matchLabels"].items() <= labels
 
 
-@pytest.mark.parametrize("variant", NODE_VARIANTS)
+@pytest.mark.parametrize("variant", [*NODE_VARIANTS, *KEEPERS])
 def test_state_volume_has_room_for_a_full_store_and_outbox(variant):
     objects = objects_of(variant)
     storage = Settings.read(environment(node_container(objects))).config.storage
@@ -463,6 +480,122 @@ def test_state_volume_has_room_for_a_full_store_and_outbox(variant):
     ]
     needed = 2 * 1.7 * storage.max_bytes + 30e6  # from docs/sizing.md
     assert int(size.removesuffix("Gi")) << 30 > needed
+
+
+# --- named keepers ------------------------------------------------------------------------------
+
+
+def selects(selector, labels):
+    expressions = selector.get("matchExpressions", ())
+    assert all(each["operator"] == "In" for each in expressions)
+    return selector.get("matchLabels", {}).items() <= labels.items() and all(
+        labels.get(each["key"]) in each["values"] for each in expressions
+    )
+
+
+def pod_labels(variant):
+    return workload(objects_of(variant))["spec"]["template"]["metadata"]["labels"]
+
+
+def pod_selectors(objects):
+    """Yield the selectors of the objects, except those of network policies."""
+    for each in objects:
+        if each["kind"] == "Service":
+            yield {"matchLabels": each["spec"]["selector"]}
+        elif each["kind"] in ("StatefulSet", "Deployment", "PodDisruptionBudget"):
+            yield each["spec"]["selector"]
+        elif each["kind"] == "ClusterSPIFFEID":
+            yield each["spec"]["podSelector"]
+    for term in pod(objects).get("affinity", {}).get("podAntiAffinity", {}).values():
+        yield term[0]["podAffinityTerm"]["labelSelector"]
+
+
+@pytest.mark.parametrize(
+    ("keepers", "others"),
+    [
+        ("keepers/cert-manager", "cert-manager"),
+        ("keepers/cert-manager", "workers"),
+        ("keepers/cert-manager", BILLING),
+        ("keepers/secrets", "secrets"),
+        ("keepers/secrets", "autoscaling"),
+        ("keepers/spire", "spire"),
+    ],
+)
+def test_keepers_share_no_selector_or_object_with_the_other_pods(keepers, others):
+    added, existing = objects_of(keepers), objects_of(others)
+    own, other = pod_labels(keepers), pod_labels(others)
+    assert all(selects(each, own) and not selects(each, other) for each in pod_selectors(added))
+    assert not any(selects(each, own) for each in pod_selectors(existing))
+    assert not set(map(identity, added)) & set(map(identity, existing))
+
+
+def test_keepers_network_policy_extends_the_common_one_to_both_kinds_of_pod():
+    common = one(build(DIRECTORY / "common"), "NetworkPolicy")["spec"]
+    added = one(build(DIRECTORY / "keepers" / "base"), "NetworkPolicy")["spec"]
+    members = added["podSelector"]
+    assert all(selects(members, pod_labels(each)) for each in SERVICES)
+    assert not selects(members, {"app.kubernetes.io/name": "other"})
+    common["podSelector"] = members
+    common["ingress"][0]["from"] = [{"podSelector": members}]
+    common["egress"][0]["to"] = [{"podSelector": members}]
+    assert added == common
+
+
+@pytest.mark.parametrize("variant", KEEPERS)
+def test_keepers_have_stable_names_and_admit_only_publishers_without_a_declaration(variant):
+    objects = objects_of(variant)
+    assert workload(objects)["spec"]["replicas"] == 3
+    env = environment(node_container(objects), "keeper-2")
+    assert env["PLUMTREE_INSTANCE"] == "keeper-2"
+    settings = Settings.read(env)
+    assert settings.config.storage.enabled
+    (declared,) = parse_keep_for(settings.node.keep_for)
+    prefix = "/node" if variant == "keepers/secrets" else "/messages/node"
+    assert declared.replicas == (f"{prefix}/billing",)
+    assert declared.publishers == (f"{prefix}/web",)
+
+
+def test_workers_variant_adds_keepers_and_leaves_the_publishers_declaration_alone():
+    objects = build(DIRECTORY / "workers")
+    assert all(each in objects for each in objects_of("keepers/cert-manager"))
+    env = environment(node_container(objects_of("workers")))
+    assert env["PLUMTREE_KEEP_FOR"] == "billing:/*/node/billing:charges"
+    assert "PLUMTREE_INSTANCE" not in env
+
+
+def test_csi_driver_gives_all_keepers_one_identity():
+    keepers, others = (
+        pod(objects_of(each))["volumes"] for each in ("keepers/cert-manager", "cert-manager")
+    )
+    key = "csi.cert-manager.io/uri-sans"
+    uri = Template(keepers[-1]["csi"]["volumeAttributes"].pop(key))
+    assert uri.substitute(POD_NAMESPACE="messages") == "spiffe://cluster.local/messages/node/keeper"
+    del others[-1]["csi"]["volumeAttributes"][key]
+    assert keepers == others
+
+
+def test_spire_gives_all_keepers_one_identity():
+    keepers, others = objects_of("keepers/spire"), objects_of("spire")
+    own, other = (one(each, "ClusterSPIFFEID")["spec"] for each in (keepers, others))
+    template = other["spiffeIDTemplate"].replace("{{ .PodMeta.Name }}", "keeper")
+    assert own == other | {"spiffeIDTemplate": template, "podSelector": own["podSelector"]}
+    for key in ("initContainers", "volumes"):
+        assert pod(keepers)[key] == pod(others)[key]
+    assert pod(keepers)["containers"][1:] == pod(others)["containers"][1:]
+    assert node_container(keepers)["volumeMounts"] == node_container(others)["volumeMounts"]
+
+
+def test_keepers_share_one_secret_that_can_be_renewed():
+    objects = objects_of("keepers/secrets")
+    (certificate,) = documents(DIRECTORY / "keepers" / "secrets" / "certificate.yaml")
+    (volume,) = [each for each in pod(objects)["volumes"] if each["name"] == "identity"]
+    other, *_ = documents(DIRECTORY / "secrets" / "certificates.yaml")
+    # certificates.sh derives the identity from the Secret's name in the same way.
+    name = volume["secret"]["secretName"]
+    uris = [f"spiffe://cluster.local/node/{name}"]
+    assert certificate["spec"] == other["spec"] | {"secretName": name, "uris": uris}
+    mount = {"name": "identity", "mountPath": "/identity", "readOnly": True}
+    assert mount in node_container(objects)["volumeMounts"]
 
 
 # --- the benchmark ------------------------------------------------------------------------------

@@ -5,9 +5,9 @@ from plumtree_quic import Message, Node
 node = Node.from_env(join=True)
 
 
-# `keepers` lets the StatefulSet's pods keep copies of each other's charges, in case a disk is lost.
+# The named keepers confirm charges only if the workers name them.
 @node.subscriber(
-    "charges", group="billing", durable=True, keepers="/*/node/plumtree-*", retries=3, timeout=30
+    "charges", group="billing", durable=True, keepers="/*/node/keeper", retries=3, timeout=30
 )
 async def bill(message: Message) -> None:
     """Handle one charge. A crash can repeat a call, so real work must be idempotent."""

@@ -41,7 +41,7 @@ spec:
                 fieldRef:
                   fieldPath: status.podIP
             - name: PLUMTREE_SEEDS
-              value: plumtree-0.plumtree:7946,plumtree-1.plumtree:7946,plumtree-2.plumtree:7946
+              value: plumtree-0.plumtree:7946,plumtree-1.plumtree:7946,plumtree-2.plumtree:7946,keeper:7946
             - name: PLUMTREE_PRESET
               value: lan
             - name: PLUMTREE_CERT

@@ -1,3 +1,4 @@
+# Makes each pod the keeper of its own charges. The named keepers are in ../keepers.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -39,7 +40,7 @@ spec:
           requests:
             storage: 3Gi
 ---
-# Selects only the keepers, because Kubernetes refuses to evict a pod that matches two budgets.
+# Excludes the workers, because Kubernetes refuses to evict a pod that matches two budgets.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

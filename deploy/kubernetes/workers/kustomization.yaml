@@ -1,8 +1,10 @@
-# A durable queue group: stateless workers, and the StatefulSet as the keeper of their messages.
+# A durable queue group: stateless workers, three named keepers, and the StatefulSet "plumtree",
+# whose pods keep the jobs that they publish.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
   - ../cert-manager
+  - ../keepers/cert-manager
   - deployment.yaml
   - disruption.yaml
 patches:
