@@ -81,13 +81,13 @@ MAX_SUBSCRIPTIONS = 32
 # Limits on the node's buffer for each subscription, not counting the socket buffer.
 MAX_BUFFERED_MESSAGES = 16_384
 MAX_BUFFERED_BYTES = 8 << 20
-# The "covered" and "accepted_by" ops ask who has received a broadcast. They need its receipt, and
-# the node keeps only this many receipts per client.
+# The "covered", "accepted_by" and "kept_by" ops ask who has received a broadcast. They need its
+# receipt, and the node keeps only this many receipts per client.
 MAX_RECEIPTS = 1_024
 DISCONNECT_CHECK_INTERVAL_S = 1.0
 
 # These ops refer to earlier calls on this connection, so they cannot be deferred or retried.
-_CONNECTION_BOUND_OPS = ("ack", "covered", "accepted_by", "report")
+_CONNECTION_BOUND_OPS = ("ack", "covered", "accepted_by", "kept_by", "report")
 
 _T = TypeVar("_T")
 _OpHandler = Callable[[int, dict[str, Any], bytes], Awaitable[ClientFrame]]
@@ -254,6 +254,7 @@ class _ClientSession:
             "publish": self._publish,
             "covered": self._covered,
             "accepted_by": self._accepted_by,
+            "kept_by": self._kept_by,
             "subscribe": self._subscribe,
             "ack": self._ack,
             "report": self._reports.receive,
@@ -535,6 +536,22 @@ class _ClientSession:
     async def _accepted_by(
         self, _number: int, fields: dict[str, Any], _payload: bytes
     ) -> ClientFrame:
+        wait = partial(Receipt.accepted_by, group=fields["group"], replicas=fields.get("replicas"))
+        return await self._wait_for_receipts(fields, wait)
+
+    async def _kept_by(self, _number: int, fields: dict[str, Any], _payload: bytes) -> ClientFrame:
+        wait = partial(
+            Receipt.kept_by,
+            keepers=fields["keepers"],
+            group=fields["group"],
+            copies=fields.get("copies", 2),
+        )
+        return await self._wait_for_receipts(fields, wait)
+
+    async def _wait_for_receipts(
+        self, fields: dict[str, Any], wait: Callable[..., Awaitable[None]]
+    ) -> ClientFrame:
+        """Call `wait` with the receipt of each publish call in `fields`, under one deadline."""
         numbers = fields.get("publishes")
         if not isinstance(numbers, list) or not numbers:
             raise ConfigError("publishes must be a list with the numbers of publish calls")
@@ -542,8 +559,7 @@ class _ClientSession:
         # Look up all receipts first, because later publish calls evict them.
         receipts = {number: self._receipt_of(number) for number in numbers}
         for receipt in receipts.values():
-            remaining_s = max(0.0, deadline - time.monotonic())
-            await receipt.accepted_by(fields["group"], remaining_s, replicas=fields.get("replicas"))
+            await wait(receipt, timeout=max(0.0, deadline - time.monotonic()))
             await asyncio.sleep(0)  # an accepted message does not suspend
         return {}, b""
 

@@ -33,6 +33,7 @@ _REQUIRED_PERMISSION = {
     "publish": "publish",
     "covered": "publish",  # asks which members have received a broadcast
     "accepted_by": "publish",
+    "kept_by": "publish",
     "replay": "publish",  # also requires "subscribe"
     "subscribe": "subscribe",
     "ack": "subscribe",

@@ -195,6 +195,13 @@ def covered(call_ids: dict[Session, list[int]], enough: float) -> "Operation[Cov
     return operation
 
 
+def _queries_by_session(
+    call_ids: dict[Session, list[int]], fields: dict[str, Any]
+) -> dict[Session, dict[str, Any]]:
+    # A range of calls would include other messages, which may not be jobs of the group.
+    return {session: fields | {"publishes": ids} for session, ids in call_ids.items()}
+
+
 def accepted_by(
     call_ids: dict[Session, list[int]], group: str, replicas: object
 ) -> Operation[None]:
@@ -203,8 +210,7 @@ def accepted_by(
 
     fields: dict[str, Any] = {"op": "accepted_by", "group": check_group_name(group)}
     fields["replicas"] = check_identities("replicas", replicas) or None
-    # A range of calls would include other messages, which the group may never accept.
-    queries = {session: fields | {"publishes": ids} for session, ids in call_ids.items()}
+    queries = _queries_by_session(call_ids, fields)
 
     async def operation(connection: Connection, timeout_s: float) -> None:
         try:
@@ -216,6 +222,33 @@ def accepted_by(
             # invite the caller to publish the message again.
             text = f"group {group!r} did not confirm the message within {timeout_s:g} s"
             raise NotCovered(f"{text}: the local node accepted it, but is busy or stalled", ())
+
+    return operation
+
+
+def kept_by(
+    call_ids: dict[Session, list[int]], keepers: str, group: str, copies: int
+) -> Operation[None]:
+    """See `ClientReceipt.kept_by`."""
+    from plumtree_quic.api.work import check_kept_by
+
+    keepers, group, copies = check_kept_by(keepers, group, copies)
+    fields = {"op": "kept_by", "keepers": keepers, "group": group, "copies": copies}
+    queries = _queries_by_session(call_ids, fields)
+
+    async def operation(connection: Connection, timeout_s: float) -> None:
+        try:
+            await _query_publishes(connection, queries, timeout_s)
+        except NotCovered:
+            raise
+        except (ReplyLost, LinkError, TimedOut) as error:
+            is_lost = isinstance(error, ReplyLost)
+            state = "has stopped or is disconnected" if is_lost else "is busy or stalled"
+            raise NotCovered(
+                f"keepers {keepers!r} have not confirmed the job for group {group!r}: the local "
+                f"node accepted it, but {state}. The job may still run.",
+                (),
+            )
 
     return operation
 

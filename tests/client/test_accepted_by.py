@@ -6,7 +6,6 @@ import pytest
 
 from plumtree_quic import (
     AsyncClient,
-    Client,
     ConfigError,
     LocalProtocolError,
     NotCovered,
@@ -18,32 +17,6 @@ from plumtree_quic.admin.control_server import ControlServer
 from tests.rigs import nodes
 from tests.rigs.clients import replica_of, serving
 from tests.rigs.waiting import WAIT_S, until
-
-
-class InThread:
-    """Makes the methods of a blocking publisher, and of its receipts, awaitable."""
-
-    def __init__(self, blocking):
-        self.blocking = blocking
-
-    def __getattr__(self, name):
-        async def call(*arguments, **options):
-            result = await asyncio.to_thread(getattr(self.blocking, name), *arguments, **options)
-            return result and InThread(result)
-
-        return call
-
-
-@pytest.fixture(params=["Node", "BlockingNode", "AsyncClient", "Client"])
-async def publisher(request, node, tmp_path):
-    async with AsyncClient(tmp_path) as async_client:
-        with Client(tmp_path) as client:
-            yield {
-                "Node": node,
-                "BlockingNode": InThread(node.blocking),
-                "AsyncClient": async_client,
-                "Client": InThread(client),
-            }[request.param]
 
 
 @pytest.fixture

@@ -76,6 +76,15 @@ async def test_released_node_is_called_too_old_and_keeps_the_connection(released
         assert "too old for this command" in capsys.readouterr().err
 
 
+@between("0.2.0", "0.7.0", ci=[])
+async def test_released_node_is_too_old_for_kept_by(released, tmp_path):
+    async with released_node(released, tmp_path), AsyncClient(tmp_path, timeout=WAIT_S) as client:
+        receipt = await client.broadcast(b"tea", "orders")
+        with pytest.raises(ConfigError, match="too old for kept_by; upgrade it"):
+            await receipt.kept_by("/node/keeper", group="billing")
+        assert (await receipt.covered()).count == 0  # only the same connection can ask this
+
+
 @between("0.2.0", "0.4.0", ci=["0.2.0"])
 async def test_released_node_is_too_old_for_failed_jobs(released, tmp_path, capsys):
     many_ids = [f"a/1/{seq}" for seq in range(100_000)]

@@ -285,6 +285,7 @@ def through_a_running_node(cache: dict[str, str]) -> None:
         assert_type(client.broadcast(b"", "orders", headers={"a": "b"}).covered(1), Coverage)
         assert_type(client.broadcast_many([b"1", b"2"], "orders").id, MessageId)
         client.broadcast(b"", "charges").accepted_by("billing", 5, replicas={"/billing/*"})
+        client.broadcast(b"", "charges").kept_by("/node/keeper", group="billing", copies=3)
         assert_type(client.request("spiffe://x/y", b"", handler="price"), bytes)
         assert_type(client.request_any(b"", handler="price", among=client.members()), bytes)
         for reply in client.request_all(b"", handler="price"):
@@ -318,6 +319,7 @@ async def through_a_running_node_with_asyncio(client: AsyncClient, cache: dict[s
         assert_type(await (await waiting.broadcast(b"")).covered(0.5), Coverage)
         assert_type((await waiting.broadcast_many([b""])).id, MessageId)
         await (await waiting.broadcast(b"")).accepted_by("billing", replicas="/billing/*")
+        await (await waiting.broadcast(b"")).kept_by("/node/keeper", group="billing", timeout=5)
         assert_type(await waiting.request("spiffe://x/y", b"", handler="price"), bytes)
         assert_type(await waiting.request_any(b"", handler="price"), bytes)
         async for reply in waiting.request_all(b"", handler="price"):
@@ -334,6 +336,7 @@ def without_asyncio(quic: QuicConfig) -> None:
         assert_type(node.broadcast(b"", "orders"), BlockingReceipt)
         assert_type(node.broadcast(b"", "orders", timeout=5).covered(1), Coverage)
         node.broadcast(b"", "charges").accepted_by("billing", replicas=["/billing/*"])
+        node.broadcast(b"", "charges").kept_by("/node/keeper", group="billing")
         assert_type(node.forget_group("billing"), int)
         assert_type(node.request(node.id, b"price"), bytes)
         for message in node.subscribe("orders"):

@@ -51,6 +51,7 @@ _KIND_BY_OP = {
     "publish": "publish",
     "covered": "request",
     "accepted_by": "request",
+    "kept_by": "request",
     **dict.fromkeys(("failed", *JOB_CHANGE_OPS), "request"),
 } | dict.fromkeys(("request", "request_any", "request_any_reply", "request_all"), "request")
 # Calls above LARGE_FRAME_BYTES have separate limits for each kind: (call count, total bytes).

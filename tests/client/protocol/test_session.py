@@ -37,15 +37,16 @@ def test_slow_calls_stay_below_the_nodes_backpressure_limit():
     assert [each["op"] for each in flush(session)] == ["ack"]
 
 
-def test_waits_for_one_queue_group_leave_slots_for_other_calls():
+@pytest.mark.parametrize("op", ["accepted_by", "kept_by"])
+def test_waits_for_one_queue_group_leave_slots_for_other_calls(op):
     session = session_with_release_0_2()
     for _ in range(1_000):
-        session.start({"op": "accepted_by", "group": "absent"})
+        session.start({"op": op, "group": "absent"})
     assert 0 < len(flush(session)) < 48
-    session.start({"op": "accepted_by", "group": "billing"})
+    session.start({"op": op, "group": "billing"})
     session.start({"op": "covered"})
     session.start({"op": "publish"})
-    assert [each["op"] for each in flush(session)] == ["accepted_by", "covered", "publish"]
+    assert [each["op"] for each in flush(session)] == [op, "covered", "publish"]
 
 
 def test_waiting_calls_take_freed_slots_in_order():
