@@ -24,8 +24,8 @@ With --keepers, three named keepers have the stores, and the publisher has none:
              those of the confirmations. CPU includes the workers (--replicas), if there are any.
              `--synchronous full` sets `sync_interval: always`, which needs nats-server 2.10.
     refill   No replica runs. The backlog is published one job at a time, each followed by a message
-             on another topic. The keepers' CPU is measured once they are idle. Then the publisher
-             stops, and one keeper is killed and restarted without its store.
+             on another topic. Then the publisher stops, and one keeper is killed and restarted
+             without its store. Once it has refilled, the keepers idle for five minutes.
 """
 
 import argparse
@@ -70,8 +70,8 @@ STORE_ROLES = {"publisher": ["publisher"], "all": ["publisher", "replica"]}
 KEEPER_ROLES = {f"keeper#{number}": "keeper" for number in range(3)}
 # Jobs that are published before the benchmark waits for every keeper to have them.
 FILL_STEP = 1_000
-# Six of the keepers' comparisons.
-IDLE_S = 30.0
+# Keepers compare their whole records once in this time, and their stores expire the messages.
+IDLE_S = 300.0
 
 
 def with_options(system: System, **options: object) -> System:
@@ -300,7 +300,7 @@ async def idle_cores(processes: list[Process]) -> float:
 
 
 async def refill(count: int, system: System) -> None:
-    """Print the CPU use of idle keepers with `count` jobs, and the time to refill an empty one."""
+    """Print the time to refill an empty keeper with `count` jobs, and the keepers' idle CPU use."""
     # The first process is the seed, so it must be one that stays.
     async with start(system, KEEPER_ROLES | roles_for(0)) as cluster:
         *keepers, publisher = cluster.members
@@ -310,7 +310,6 @@ async def refill(count: int, system: System) -> None:
             await publisher.call("interleave")
             for each in keepers:
                 await wait_until_kept(first + step, each)
-        print(f"{count:,} jobs: an idle keeper uses {await idle_cores(keepers):.1%} of a core")
 
         await cluster.members.pop().stop()
         await cluster.members.pop().kill()
@@ -322,8 +321,8 @@ async def refill(count: int, system: System) -> None:
         cluster.members.append(empty)
         await empty.receive()
         await wait_until_kept(count, empty)
-        print(f"an empty keeper refilled in {time.monotonic() - launched_at:.1f} s")
-        print(f"afterward, an idle keeper uses {await idle_cores(cluster.members):.1%} of a core")
+        print(f"an empty keeper refilled {count:,} jobs in {time.monotonic() - launched_at:.1f} s")
+        print(f"the busiest idle keeper uses {await idle_cores(cluster.members):.1%} of a core")
 
 
 async def compare_keepers(options: argparse.Namespace) -> None:
