@@ -46,6 +46,9 @@ def pack_offer(offer: Offer) -> bytes:
         groups.pack_marks(offer.marks),
         list(map(groups.pack_bundle, offer.bundles)),
     )
+    if offer.publishers:
+        publishers = list(map(str, offer.publishers))
+        return values.pack((*fields, groups.pack_set(offer.dropped), publishers))
     return values.pack((*fields, groups.pack_set(offer.dropped)) if offer.dropped else fields)
 
 
@@ -65,6 +68,7 @@ def read_offer(data: bytes) -> Offer:
         marks=groups.read_marks(fields[9]),
         bundles=groups.read_bundles(fields[10]),
         dropped=groups.read_set(fields[11]) if fields[11:] else (),
+        publishers=read_patterns(fields[12]) if fields[12:] else (),
     )
 
 

@@ -4,11 +4,12 @@ from plumtree_quic import Message, Node
 
 node = Node.from_env(join=True)
 
+# The first confirm charges. The "plumtree" pods hold unconfirmed copies, which they delete if the
+# workers stop naming them.
+KEEPERS = ["/*/node/keeper", "/*/node/plumtree-*"]
 
-# The named keepers confirm charges only if the workers name them.
-@node.subscriber(
-    "charges", group="billing", durable=True, keepers="/*/node/keeper", retries=3, timeout=30
-)
+
+@node.subscriber("charges", group="billing", durable=True, keepers=KEEPERS, retries=3, timeout=30)
 async def bill(message: Message) -> None:
     """Handle one charge. A crash can repeat a call, so real work must be idempotent."""
     print("billed", message.payload, flush=True)

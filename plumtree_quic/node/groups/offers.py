@@ -11,7 +11,7 @@ from plumtree_quic import wire
 from plumtree_quic.config.patterns import PatternTree
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages.builtin_names import COPIES_PREFIX, OUTBOX_PREFIX
+from plumtree_quic.messages.builtin_names import OUTBOX_PREFIX
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keepers import INQUIRIES_SINCE_MINOR, KEEPERS_SINCE_MINOR, Offer, Shape
 from plumtree_quic.messages.signed import Bundle
@@ -21,6 +21,7 @@ from plumtree_quic.proto.groups.answers import FULL_SHARE, Answers, restrict
 from plumtree_quic.proto.groups.page_size import PAGE_BYTES
 from plumtree_quic.proto.groups.replica import Replica
 from plumtree_quic.proto.groups.sets import SeqSets
+from plumtree_quic.proto.keepers.ledger import admits
 from plumtree_quic.rates import TokenBucket
 from plumtree_quic.wire.keepers import pack_answer, read_offer
 from plumtree_quic.wire.values import MAX_SEQ
@@ -65,6 +66,7 @@ class Offers:
     publishers: set[MemberKey] = attrs.field(factory=set)
     _buckets: dict[NodeId, TokenBucket] = attrs.field(factory=dict)
     _named: dict[MemberKey, int] = attrs.field(factory=dict)  # the epoch of each named keeper
+    _declared_for: dict[MemberKey, tuple[str, ...]] = attrs.field(factory=dict)  # its `publishers`
     _named_seen_at: float = inf
     _lacks_named_keeper: bool = False
     _warned: set[NodeId] = attrs.field(factory=set)
@@ -89,6 +91,10 @@ class Offers:
         member = self._driver.members.get(member_key(keeper))
         if is_named and offer.has_store and member is not None:
             self._named[member.key] = member.record.epoch
+            if offer.publishers:
+                self._declared_for[member.key] = offer.publishers
+            elif offer.is_greeting:
+                self._declared_for.pop(member.key, None)
         offer = self._authorize(keeper, offer, is_named=is_named)
         bundles = [wire.parse_bundle(each.raw) for each in offer.bundles]
         spans = _spans_of(bundles)
@@ -167,16 +173,19 @@ class Offers:
     def _has_named_keeper(self, started_by_ms: float = inf) -> bool:
         policy = self._driver.policy
         processes = ((key, epoch) for key, epoch in self._named.items() if epoch <= started_by_ms)
-        live = filter(None, map(self._live_id, processes))
-        return any(map(policy.may_relay, live)) or self.has_copies()
+        return any(map(policy.may_relay, filter(None, map(self._live_id, processes))))
 
-    def has_copies(self) -> bool:
-        """Whether a live named keeper declares `publishers`, and so has jobs from any time."""
-        return any(
-            member.record.has_handler(COPIES_PREFIX + self._name)
-            and self._driver.policy.may_relay(member.node_id)
-            for process in self._named.items()
-            if self._live_id(process) and (member := self._driver.members.get(process[0]))
+    def has_copies(self, stream: Process) -> bool:
+        """Whether a live named keeper declares the group for a stream's publisher."""
+        if not self._declared_for:
+            return False
+        state = self._replica.backlog.streams.get(stream)
+        origin = (state.origin if state else None) or self._driver.streams.origin_id(stream[0])
+        return origin is not None and any(
+            origin.identity == keeper.identity or admits(publishers, origin.identity)
+            for key, publishers in self._declared_for.items()
+            if (keeper := self._live_id((key, self._named[key])))
+            if self._driver.policy.may_relay(keeper)
         )
 
     def has_outbox(self, stream: Process) -> bool:
@@ -210,12 +219,13 @@ class Offers:
         if state and is_asked and state.asked_from <= seq:
             return True
         # A keeper has only the messages since it started, unless its store is older.
-        return self._has_named_keeper(sent_at)
+        return self._has_named_keeper(sent_at) or self.has_copies(stream)
 
     def outlives_publisher(self, stream: Process) -> bool:
         """Whether a stream's backlog is known to remain in a store if its publisher stops."""
         oldest = next(self._replica.backlog.between(stream, 1, MAX_SEQ), None)
-        return self.has_outbox(stream) or self._has_named_keeper(oldest.sent_at if oldest else inf)
+        is_declared = self.has_outbox(stream) or self.has_copies(stream)
+        return is_declared or self._has_named_keeper(oldest.sent_at if oldest else inf)
 
     def check(self, now: float) -> None:
         """Warn if durability is absent."""
@@ -225,6 +235,7 @@ class Offers:
                 del self._buckets[keeper]
         for key in [each for each in self._named if self._driver.members.get(each) is None]:
             del self._named[key]
+            self._declared_for.pop(key, None)
         self.results.check()
         if not self._replica.is_ready:
             return

@@ -175,7 +175,7 @@ class Directory:
             # A ledger must have as pending whatever its declared group has.
             ledger.is_loaded &= declared in (ledger.declared, None)
             ledger.declared = declared
-            copiers = () if declared or ledger.shape.is_named else self.copiers.get(ledger.name, ())
+            copiers = () if declared and declared.is_shared else self.copiers.get(ledger.name, ())
             ledger.is_delegated = any(map(ledger.names, copiers))
         for ledgers in by_name.values():
             for ledger in ledgers:

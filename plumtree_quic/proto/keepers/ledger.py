@@ -52,7 +52,7 @@ class Ledger:
             are saved as pending, so that they expire again if the keeper crashes before then.
         confirmed: messages that a named keeper has confirmed, so they cannot be lost here.
         is_delegated: whether a live named keeper declares the group with `publishers`, and this
-            node is neither. That keeper reports failed jobs and the lack of replicas.
+            node does not. That keeper reports failed jobs and the lack of replicas.
         is_loaded: whether it includes the messages that were retained before it was opened.
         is_changed: whether it differs from its stored copy.
     """
@@ -105,8 +105,10 @@ class Ledger:
     def is_refilled(self, stream: Process, ranges: Sequence[Range]) -> bool:
         """Whether other keepers account for messages that gossip has not delivered."""
         declared = self.declared
-        if declared is None or not (declared.is_shared and ranges and declared.has_topics_of(self)):
+        if declared is None or not (declared.is_shared and ranges):
             return False
+        if not set(self.shape.topics) <= set(declared.declaration.topics):
+            return False  # the messages on further topics count as closed
         for sets in (declared.seen, *(each.lacking for each in declared.peers.live.values())):
             ranges = sets.missing(stream, ranges)
         return not ranges

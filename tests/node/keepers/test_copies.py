@@ -402,6 +402,23 @@ async def test_corrupt_record_deletes_no_confirmed_job():
 
 
 @virtual
+async def test_corrupt_record_without_publishers_gives_undeclared_jobs_no_declared_room():
+    async with cluster(0) as net:
+        vault = Vault(net)
+        await vault.keeper("a", publishers=None)
+        await vault.open("web#1")
+        await vault.add(1)
+        await asyncio.sleep(3)
+        await vault.stop()
+        await vault.publish(5)
+        await vault.keepers.pop("a").shutdown()
+        vault.disks["a"].put_outbox_value("declared other", b"")
+        keeper = await vault.keeper("a", publishers=None)
+        await asyncio.sleep(3)
+        assert keeper.stats()["outbox_messages"] == 0
+
+
+@virtual
 async def test_job_can_share_a_bundle_with_a_topic_that_keepers_cannot_read(tmp_path):
     more = '[[allow]]\nidentities = ["/node/hr"]\nmay = ["read"]\ntopics = ["hr.**"]\n'
     (path := tmp_path / "policy.toml").write_text(policy_text(["billing", "keeper"], more))
@@ -698,6 +715,36 @@ async def test_workers_that_stop_leave_their_backlog_to_a_keeper_that_has_restar
         for worker in vault.replicas:
             assert worker.group._is_kept(stream_of(vault.web))
         await vault.stop()
+        assert +vault.losses == {}
+
+
+@virtual
+async def test_worker_reports_the_failed_job_of_a_publisher_that_keepers_do_not_name(caplog):
+    async with cluster(0) as net, net.node("cron") as cron:
+        vault = await Vault(net).open_all("a")
+        vault.declined = {0}
+        await vault.add(1)
+        await asyncio.sleep(3)
+        await vault.publish(1, node=cron)
+        await asyncio.sleep(15)
+        assert [each.outcome for each in caplog.records if hasattr(each, "outcome")] == ["dropped"]
+        assert vault.losses["kept_dropped"] == 1
+
+
+@virtual
+async def test_full_keeper_raises_no_loss_alarm_about_jobs_that_the_others_have():
+    async with cluster(0) as net:
+        vault = await Vault(net).open_all("ab")
+        await vault.keeper("c", Disk(messages_max=5))
+        vault.declined = set(range(20))
+        await vault.add(1)
+        await asyncio.sleep(3)
+        await vault.confirm(20)
+        await asyncio.sleep(5)
+        await vault.stop()
+        await vault.confirm(20)
+        await asyncio.sleep(400)
+        assert (vault.counts("failed"), vault.counts("pending")) == ([20, 20, 5], [20, 20, 0])
         assert +vault.losses == {}
 
 
