@@ -28,6 +28,8 @@ MISSING_S = 300.0
 SETTLE_S = 2.0
 # A keeper that was frozen for longer compares again before it offers jobs.
 MAX_STALE_S = 60.0
+# A stream's rows extend to this, so that they also show what a keeper has lost at its end.
+LAST_SEQ = (1 << 62) - 2  # the next one must fit in a call
 
 
 def record_rows(
@@ -39,15 +41,16 @@ def record_rows(
     """Return a page of a keeper's record, and whether it is the last. See `Compare`."""
     rows: list[RecordRow] = []
     room = MAX_PAGE_RANGES
-    changed = (each for each in declared.seen if declared.versions.get(each, 0) >= since)
+    streams = declared.seen.keys() | declared.versions.keys()
+    changed = (each for each in streams if declared.versions.get(each, 0) >= since)
     for stream in sorted(each for each in changed if start is None or each >= start[0]):
         sources = (declared.seen, declared.pending, declared.failed, declared.retried)
         sets = [each.get(stream, Intervals()) for each in sources]
         first = start[1] if start is not None and stream == start[0] else 1
-        while first <= (highest := sets[0].highest):
+        while first <= LAST_SEQ:
             if len(rows) == MAX_PAGE_ROWS or room < MAX_PAGE_RANGES // 10:
                 return rows, False
-            last = min(highest, *(each.cutoff(first, room // len(sets)) for each in sets))
+            last = min(LAST_SEQ, *(each.cutoff(first, room // len(sets)) for each in sets))
             ranges = [tuple(each.within(first, last)) for each in sets]
             rows.append(RecordRow(stream, first, last, may_have_retries(stream), *ranges))
             room -= sum(map(len, ranges))

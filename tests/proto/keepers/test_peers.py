@@ -77,3 +77,17 @@ def test_gaps_in_a_record_are_bounded_and_open_jobs_stay():
     declared.trim(lambda _: True)
     assert len(declared.seen[stream]) == MAX_CLOSED_RANGES + 2
     assert (declared.pending.size(), declared.failed.size()) == (1, 1)
+
+
+def test_original_stays_listed_if_its_retry_is_lost_before_it_is_copied():
+    source, reader, peer = group(), group(), Peer(OTHER)
+    one = [(1, 1)]
+    for each in (source, reader):
+        each.adopt((JOBS, 1), one, (), one)
+    source.adopt((RETRIES, 1), one, one, ())
+    source.clear_failed((JOBS, 1), one, is_retried=True)
+    compare(reader, source, peer)
+    source.forget((RETRIES, 1), one)
+    source.forget_retried()
+    compare(reader, source, peer)
+    assert (reader.failed.size(), peer.lacking.size()) == (1, 0)
