@@ -194,3 +194,21 @@ def test_accepted_by_says_that_a_job_was_dropped_only_if_it_has_failed(
     story.call("worker#1", sent, called_at, "failed" if is_buggy else "ok")
     story.history.confirmations.append(Confirmation(sent, 2.0, "NotCovered", True, is_dropped))
     assert ("accepted_by succeeds" not in story.violated) == is_excused
+
+
+@pytest.mark.parametrize(
+    ("publisher", "is_keyless", "is_excused"),
+    [("api-1", True, True), ("api-1", False, False), ("api-2", True, False)],
+)
+def test_restart_repeats_what_follows_a_keyless_message_from_before_the_process(
+    publisher, is_keyless, is_excused
+):
+    story = Story("private", "reader-1")
+    story["reader-1"].started_at = story["reader-1"].ready_at = 5.0
+    awaited = story.publish(1.0, publisher)
+    sent = story.publish(2.0)
+    story.call("reader-1", sent, 6.0)
+    story["reader-1"].keyless = {awaited.number} if is_keyless else set()
+    story.processes["reader-1"] = story.end("reader-1", 20.0, is_graceful=True, back_at=25.0)
+    story.call("reader-1", sent, 26.0)
+    assert ("no duplicates" not in story.violated) == is_excused

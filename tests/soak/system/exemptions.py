@@ -670,6 +670,7 @@ def stopped_before_catching_up(history, first, second):
     """The process ended while something was missing, so the next one starts before that.
 
     A checkpoint limits this to the messages of the same publisher. A store's bookmark does not.
+    Manual: failure-modes.md#restarts.
     """
     since = first.ended_at + REPEATED_AFTER_STOP_S
     for process in _between(history, first, second):
@@ -683,8 +684,9 @@ def stopped_before_catching_up(history, first, second):
             if has_checkpoint and sent.publisher.name != first.sent.publisher.name:
                 continue
             is_missing = process.arrivals.get(sent.number, inf) > process.served_until
-            is_awaited = sent.number in process.keyless or sent.size >= LARGE_BYTES[0]
-            if is_missing and is_awaited and process.started_at < sent.began_at < since:
+            is_in_transit = sent.size >= LARGE_BYTES[0] and process.started_at < sent.began_at
+            is_awaited = sent.number in process.keyless or is_in_transit
+            if is_missing and is_awaited and sent.began_at < since:
                 yield attrs.evolve(events.end_of(process), began_at=sent.began_at)
         for fault in faults:
             if fault.kind != "crash" and fault.began_at < first.ended_at + REPEATED_AFTER_CRASH_S:
