@@ -270,7 +270,7 @@ groups:
           runbook: docs/monitoring.md#plumtreejobsrefused
           summary: "{{ $labels.instance }} refused jobs for group {{ $labels.group }}"
           description: "`plumtree-quic status` and the log of that keeper give the reason."
-      # Keepers wait 5 minutes before they report one another. So does the second part, for the last.
+      # A keeper reports another after 5 minutes. The second part waits as long if none is left.
       - alert: PlumtreeKeeperMissing
         expr: >-
           max by (job, group) (plumtree_kept_group_missing_keepers) > 0

@@ -112,8 +112,8 @@ class GroupService:
         """See `Node.keep_for`."""
         if self._declarations.get(declaration.name, declaration) != declaration:
             raise ConfigError(
-                f"group {declaration.name!r} is already declared with other topics or replicas; "
-                "list them all in one call"
+                f"group {declaration.name!r} is already declared with other topics or replicas, "
+                "or other publishers; list them all in one call"
             )
         if self._state.started_driver is not None:
             self.discovery.declare(declaration)

@@ -43,7 +43,7 @@ def test_spaces_may_follow_commas():
         ("billing:/node/billing:charges refunds", "topics with commas"),
         ("billing:/node/billing:charges,mail:/node/mail:emails", "separate groups with spaces"),
         ("billing:/node/billing::/node/web", "must be GROUP:REPLICAS:TOPICS"),
-        ("billing:/node/billing:charges:/node/web,", "must be GROUP:REPLICAS:TOPICS"),
+        ("billing:/node/billing:charges:/node/web,node/api", "each publisher"),
         ("billing:/node/billing:charges:/node/web:/node/shop", "must be GROUP:REPLICAS:TOPICS"),
         ("billing:charges:/node/billing", "replicas come second"),
         ("billing:spiffe://shop/node/billing:charges", "without spiffe://"),

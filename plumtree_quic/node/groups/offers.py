@@ -175,7 +175,7 @@ class Offers:
         processes = ((key, epoch) for key, epoch in self._named.items() if epoch <= started_by_ms)
         return any(map(policy.may_relay, filter(None, map(self._live_id, processes))))
 
-    def has_copies(self, stream: Process) -> bool:
+    def has_declaring_keeper(self, stream: Process) -> bool:
         """Whether a live named keeper declares the group for a stream's publisher."""
         if not self._declared_for:
             return False
@@ -219,12 +219,12 @@ class Offers:
         if state and is_asked and state.asked_from <= seq:
             return True
         # A keeper has only the messages since it started, unless its store is older.
-        return self._has_named_keeper(sent_at) or self.has_copies(stream)
+        return self._has_named_keeper(sent_at) or self.has_declaring_keeper(stream)
 
     def outlives_publisher(self, stream: Process) -> bool:
         """Whether a stream's backlog is known to remain in a store if its publisher stops."""
         oldest = next(self._replica.backlog.between(stream, 1, MAX_SEQ), None)
-        is_declared = self.has_outbox(stream) or self.has_copies(stream)
+        is_declared = self.has_outbox(stream) or self.has_declaring_keeper(stream)
         return is_declared or self._has_named_keeper(oldest.sent_at if oldest else inf)
 
     def check(self, now: float) -> None:

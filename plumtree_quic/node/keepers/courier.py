@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from math import inf
 
 import attrs
@@ -146,11 +146,15 @@ class Courier:
 
     def _done_rows(self, page: list[StoredBundle]) -> SeqRanges:
         """Return the finished messages of a page, in rows that a replica accepts."""
-        spans = (span for stored in page for span in self._finished_in(stored.bundle))
-        done = Intervals.of(spans).ranges()
+        return _rows(page, (span for stored in page for span in self._finished_in(stored.bundle)))
+
+    def _dropped_rows(self, page: list[StoredBundle]) -> SeqRanges:
+        """Return the failed messages of a page, which named keepers must not take for handled."""
+        ledger = self._group.ledger
+        if not (page and ledger.shape.keepers):
+            return ()
         stream = (page[0].bundle.origin, page[0].bundle.epoch)
-        starts = range(0, len(done), MAX_RANGES)
-        return tuple((stream, tuple(done[start : start + MAX_RANGES])) for start in starts)
+        return _rows(page, ledger.dropped.inside(stream, ((at.first, at.last) for at in page)))
 
     async def _send(self, target: Process, member: NodeId, page: list[StoredBundle]) -> bool:
         """Make one call, and return whether the replica has taken the page."""
@@ -165,7 +169,10 @@ class Courier:
             for each in page
         )
         full_offer = attrs.evolve(
-            offer, bundles=bundles, done=self._done_rows(page) if page else offer.done
+            offer,
+            bundles=bundles,
+            done=self._done_rows(page) if page else offer.done,
+            dropped=offer.dropped + self._dropped_rows(page),
         )
         handler = group.ledger.handler
         size = sum(map(_size_of, page))
@@ -193,6 +200,13 @@ class Courier:
             each: seq for each, seq in self._rejected_through.items() if each in pending
         }
         self._rejected_through[stream] = last
+
+
+def _rows(page: list[StoredBundle], spans: Iterable[Range]) -> SeqRanges:
+    ranges = Intervals.of(spans).ranges()
+    stream = (page[0].bundle.origin, page[0].bundle.epoch)
+    starts = range(0, len(ranges), MAX_RANGES)
+    return tuple((stream, tuple(ranges[start : start + MAX_RANGES])) for start in starts)
 
 
 def _size_of(stored: StoredBundle) -> int:

@@ -7,6 +7,7 @@ import pytest
 
 from plumtree_quic import (
     ConfigError,
+    GiveUp,
     HandlerBusy,
     LocalProtocolError,
     NodeClosed,
@@ -34,7 +35,7 @@ from plumtree_quic.wire import copies
 from plumtree_quic.wire.keepers import pack_claim
 from tests.rigs import inside
 from tests.rigs.copies import KEEPER, Disk, Vault, call, epoch_of, record_of
-from tests.rigs.durable import kept, logged, problems, stream_of
+from tests.rigs.durable import kept, logged, number_of, problems, stream_of
 from tests.rigs.private import drop_keys, filter_frames, policy_text, quiet_config, virtual
 
 pytestmark = pytest.mark.slow
@@ -627,6 +628,37 @@ async def test_drained_publisher_ends_its_declaration_while_replicas_run():
         await asyncio.sleep(5)
         assert not kept(web).is_declared
         assert (vault.missing, vault.repeats, +vault.losses) == ([], 0, {})
+
+
+@pytest.mark.parametrize("names", ["", "a"])
+@virtual
+async def test_scattered_failed_jobs_do_not_run_again_beside_pending_ones(names):
+    async with cluster(0) as net:
+        vault = Vault(net, call_s=0)
+        for name in names:
+            await vault.keeper(name)
+        web = await vault.open("web#1", store=None if names else Disk())
+        if not names:
+            web.keep_for("g", topics="orders", replicas="/node/billing")
+        started = []
+
+        async def fail_odd_and_hold_last(_worker, message):
+            started.append(number := number_of(message))
+            if number == 999 and len(started) <= 1_000:
+                await asyncio.Event().wait()
+            if number % 2:
+                raise GiveUp("declined")
+
+        vault.before_call = fail_odd_and_hold_last
+        await vault.add(1)
+        await asyncio.sleep(3)
+        await web.broadcast_many([b"%d" % number for number in range(1_000)], "orders")
+        await asyncio.sleep(10)
+        vault.crash()
+        await asyncio.sleep(400)
+        await vault.add(1)
+        await asyncio.sleep(20)
+        assert started[1_000:] == [999]
 
 
 # --- health and alarms ----------------------------------------------------------------------------
