@@ -160,18 +160,15 @@ class Intake:
         return taken
 
     def tick(self, now: float) -> None:
-        """Release the units that have stayed incomplete."""
-        for key in [key for key, unit in self._units.items() if now > unit.expires_at]:
-            if key in self._complete:
-                continue
+        """Release the units that other keepers have closed, or that have stayed incomplete."""
+        for key, unit in list(self._units.items()):
             stream, (first, last) = key
-            unit = self._units[key]
+            groups = [each for each in unit.groups.values() if each.seen.missing(stream, [key[1]])]
+            if key in self._complete or (groups and now <= unit.expires_at):
+                continue
             row = self._outbox.row(stream, min(unit.firsts))
-            for declared in unit.groups.values():
-                if not declared.seen.inside(stream, [(first, first)]):
-                    declared.on_refused(
-                        INCOMPLETE, now, 1 if row and row.large else last - first + 1
-                    )
+            for declared in groups:
+                declared.on_refused(INCOMPLETE, now, 1 if row and row.large else last - first + 1)
             self._release(key)
         for stream, seqs in list(self.refused.items()):
             oldest = self._archive.retained(stream).lowest

@@ -368,15 +368,30 @@ async def test_confirmed_job_survives_a_crash_and_other_publishers(publishers):
 
 
 @virtual
+async def test_jobs_that_finish_before_their_commit_release_their_room():
+    async with cluster(0) as net:
+        vault = await Vault(net).open_all()
+        await vault.add(1)
+        vault.disks["c"].stall()
+        await vault.confirm(5)
+        await asyncio.sleep(8)
+        vault.disks["c"].resume()
+        await asyncio.sleep(5)
+        assert vault.keepers["c"].stats()["outbox_messages"] == 0
+        assert vault.counts("refused") == [0, 0, 0]
+
+
+@virtual
 async def test_row_that_has_lost_its_key_is_fetched_again(private):
     async with cluster(0, policy=private) as net:
         vault = await open_private(net)
+        await vault.web.broadcast(b"in the same bundle", "news")
         await vault.confirm(5, copies=3)
         net.crash(vault.web)
         await asyncio.sleep(700)
         await vault.keepers.pop("c").shutdown()
         for name in [at for at in vault.disks["c"]._outbox.contents().values if "key " in at]:
-            vault.disks["c"].forget_outbox_value(name)
+            vault.disks["c"].put_outbox_value(name, b"")
         vault.disks["c"]._topic_keys.clear()
         await vault.keeper("c", topics="pay.orders")
         await asyncio.sleep(30)
