@@ -167,12 +167,19 @@ class Intake:
             if key in self._complete or (groups and now <= unit.expires_at):
                 continue
             row = self._outbox.row(stream, min(unit.firsts))
-            for declared in groups:
-                declared.on_refused(INCOMPLETE, now, 1 if row and row.large else last - first + 1)
+            is_large = row is not None and row.large is not None
+            # A publisher that has stopped in the middle of a message never got a receipt for it.
+            if not (is_large and len(unit.firsts) <= last - first and self._has_stopped(stream)):
+                for declared in groups:
+                    declared.on_refused(INCOMPLETE, now, 1 if is_large else last - first + 1)
             self._release(key)
         for stream, seqs in list(self.refused.items()):
             oldest = self._archive.retained(stream).lowest
             self.refused.remove(stream, [(1, oldest - 1 if oldest else seqs.highest)])
+
+    def _has_stopped(self, stream: Process) -> bool:
+        member = self._driver.members.get(stream[0])
+        return member is None or not member.is_live or member.epoch != stream[1]
 
 
 def is_new(declared: DeclaredGroup, bundle: Bundle) -> bool:

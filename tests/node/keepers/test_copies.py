@@ -286,8 +286,9 @@ async def test_keeper_without_the_key_neither_confirms_nor_fails_the_job(private
         assert vault.counts("missing_keepers") == [0, 0, 0]
 
 
+@pytest.mark.parametrize("is_live", [True, False])
 @virtual
-async def test_incomplete_large_message_releases_its_room_and_is_not_closed():
+async def test_incomplete_large_message_releases_its_room_and_is_not_closed(is_live):
     def lacks_second_chunk(_peer, frame):
         bundle = getattr(frame, "bundle", None)
         return not (isinstance(bundle, Bundle) and bundle.chunk_index == 1)
@@ -299,8 +300,10 @@ async def test_incomplete_large_message_releases_its_room_and_is_not_closed():
         receipt = await vault.publish(1, padding=200_000)
         assert "a part of a large message" in await vault.refusal(receipt, copies=1)
         assert keeper.stats()["outbox_messages"] > 0
+        if not is_live:
+            net.crash(vault.web)
         await asyncio.sleep(intake.MAX_WAIT_S + 5)
-        assert (keeper.stats()["outbox_messages"], kept(keeper).refused) == (0, 1)
+        assert (keeper.stats()["outbox_messages"], kept(keeper).refused) == (0, int(is_live))
         assert not record_of(keeper).seen[stream_of(vault.web)].covers(1, 1)
 
 
@@ -793,6 +796,27 @@ async def test_full_keeper_raises_no_loss_alarm_about_jobs_that_the_others_have(
         await asyncio.sleep(400)
         assert (vault.counts("failed"), vault.counts("pending")) == ([20, 20, 5], [20, 20, 0])
         assert +vault.losses == {}
+
+
+@virtual
+async def test_restarted_keeper_does_not_track_the_refused_jobs_of_a_departed_publisher():
+    async with cluster(0) as net:
+        vault = await Vault(net).open_all("a", messages_max=10)
+        await vault.add(1)
+        await asyncio.sleep(3)
+        await vault.stop()
+        await vault.confirm(10, copies=1)
+        await vault.web.shutdown()
+        await vault.open("web#2", store=None)
+        await vault.publish(5)
+        await vault.keepers.pop("a").shutdown()
+        net.crash(vault.web)
+        vault.losses.clear()
+        await vault.keeper("a")
+        await asyncio.sleep(5)
+        assert vault.counts("pending") == [10]
+        await asyncio.sleep(400)
+        assert vault.losses["kept_expired"] == 0
 
 
 @virtual
