@@ -6,7 +6,8 @@ import pytest
 
 from plumtree_quic import Gap
 from tests.soak.system.history import ClusterRestart, Confirmation, HealthSample
-from tests.soak.test_checks import Story, violated_by_restart
+from tests.soak.system.plan import KEEPERS
+from tests.soak.test_checks import Story, confirm, violated_by_restart
 
 
 def restart_everything(story, **back_at):
@@ -212,3 +213,20 @@ def test_restart_repeats_what_follows_a_keyless_message_from_before_the_process(
     story.processes["reader-1"] = story.end("reader-1", 20.0, is_graceful=True, back_at=25.0)
     story.call("reader-1", sent, 26.0)
     assert ("no duplicates" not in story.violated) == is_excused
+
+
+@pytest.mark.parametrize(
+    ("is_refused", "has_restarted", "is_excused"),
+    [(True, True, True), (True, False, False), (False, True, False)],
+)
+def test_restart_of_a_keeper_repeats_only_a_refused_job(is_refused, has_restarted, is_excused):
+    story = Story("groups durable declared copies full_outbox", "worker#1", "worker#2", *KEEPERS)
+    sent = confirm(story, story.publish(1.0))
+    if is_refused:
+        confirm(story, sent, "NotCovered", error="its outbox is full")
+    story.call("worker#1", sent, 2.0)
+    story.black_out(20.0, 40.0)
+    if has_restarted:
+        story.end(KEEPERS[0], 25.0, is_graceful=True, back_at=26.0)
+    story.call("worker#2", sent, 41.0)
+    assert ("once in a group" not in story.violated) == is_excused

@@ -627,6 +627,20 @@ def no_keeper_knew_the_result(history, first, second):
             yield attrs.evolve(blackout, kind=kind, names=[*blackout.names, *names])
 
 
+@excuses("repeat")
+def refused_job_was_admitted_at_a_restart(history, first, second):
+    """A keeper that had no room for a job finds it in its store, and the replicas were replaced.
+
+    Manual: failure-modes.md#jobs-that-repeat.
+    """
+    confirmation = history.kept_by.get(first.sent)
+    if confirmation is None or "full" not in confirmation.error:
+        return
+    for process in history.processes if first.process.ended_at < second.started_at else ():
+        if process.name in KEEPERS and first.sent.began_at < process.started_at < second.started_at:
+            yield Event("full outbox", [process.name], first.sent.began_at, process.started_at)
+
+
 @excuses("recorded repeat")
 def named_keeper_missed_the_result(history, first, second):
     """It was down when the job finished, and offered it before the publisher had returned.
