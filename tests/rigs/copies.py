@@ -79,6 +79,16 @@ class Vault(Shop):
             await receipt.kept_by(KEEPER, group="g", copies=copies)
         return receipt
 
+    async def confirm_beside(self, topic, copies):
+        """Confirm a job that shares its bundle with a message on another topic."""
+        payload = b"%d" % self.sent
+        self.sent += 1
+        sending = (self.web.broadcast(payload, each) for each in (topic, topic, self.topic))
+        *_, receipt = await asyncio.gather(*sending)  # an idle node sends the first alone
+        await receipt.kept_by(KEEPER, group="g", copies=copies)
+        disk = next(iter(self.disks.values()))
+        assert (row := disk._outbox.contents().rows[-1]).last > row.first
+
     async def refusal(self, receipt=None, **options):
         """Return why `kept_by` fails for a receipt or a new job, or ""."""
         receipt = receipt or await self.publish(1)

@@ -388,7 +388,7 @@ async def test_jobs_that_finish_before_their_commit_release_their_room():
 async def test_row_that_has_lost_its_key_is_fetched_again(private):
     async with cluster(0, policy=private) as net:
         vault = await open_private(net)
-        await vault.web.broadcast(b"in the same bundle", "news")
+        await vault.confirm_beside("news", copies=3)
         await vault.confirm(5, copies=3)
         net.crash(vault.web)
         await asyncio.sleep(700)
@@ -400,6 +400,25 @@ async def test_row_that_has_lost_its_key_is_fetched_again(private):
         await asyncio.sleep(30)
         assert vault.counts("failed") == [0, 0, 0]
         vault.kill("a", "b")
+        await vault.add(1)
+        await asyncio.sleep(30)
+        assert vault.missing == []
+
+
+@virtual
+async def test_corrupt_key_of_another_topic_deletes_no_job_of_a_removed_publisher(private):
+    async with cluster(0, policy=private) as net:
+        vault = await Vault(net).open_all("a")
+        await vault.confirm_beside("pay.audit", copies=1)
+        await asyncio.sleep(5)
+        net.crash(vault.web)
+        await vault.keeper("a", publishers="/node/shop")
+        await asyncio.sleep(700)
+        await vault.keepers.pop("a").shutdown()
+        (name,) = (at for at in vault.disks["a"]._outbox.contents().values if "key " in at)
+        vault.disks["a"].put_outbox_value(name, b"")
+        vault.disks["a"]._topic_keys.clear()
+        await vault.keeper("a", publishers="/node/shop")
         await vault.add(1)
         await asyncio.sleep(30)
         assert vault.missing == []
@@ -444,8 +463,7 @@ async def test_job_can_share_a_bundle_with_a_topic_that_keepers_cannot_read(tmp_
     async with cluster(0, policy=path) as net:
         vault = await open_private(net)
         for _ in range(3):
-            await vault.web.broadcast(b"secret", "hr.audit")
-            await vault.confirm(1, copies=3)
+            await vault.confirm_beside("hr.audit", copies=3)
         net.crash(vault.web)
         await asyncio.sleep(400)
         await vault.keeper("d", topics="pay.orders")
