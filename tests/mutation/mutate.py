@@ -282,7 +282,7 @@ ALSO = (
         " and self.size + size <= self.max_bytes",
         "",
     ),
-    (_PERSISTENCE, "if not self._is_durable or ticket <= self._committed_through:", "if True:"),
+    (_PERSISTENCE, "if self.is_durable(ticket):", "if True:"),
     (
         _PERSISTENCE,
         "for seqs in effect.ranges:\n            if len(queue.ranges) >= MAX_REPAIR_RANGES:",
