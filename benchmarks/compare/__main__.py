@@ -42,6 +42,11 @@ SYSTEMS = {
         "plumtree",
         options={"engine": "qh3", "between_machines": True, "batch": True},
     ),
+    "plumtree-linger": System(
+        "plumtree-quic, packets of 1,452 B, engine qh3, linger=0.005",
+        "plumtree",
+        options={"engine": "qh3", "between_machines": True, "linger": 0.005},
+    ),
     "zenoh": System("Zenoh, QUIC and mutual TLS", "zenoh", "eclipse-zenoh==1.10.2"),
     "nats": System("NATS, mutual TLS", "nats", "nats-py==2.17.0"),
     "redis": System("Redis pub/sub, mutual TLS", "redis", "redis==8.2.1 hiredis==3.5.0"),
