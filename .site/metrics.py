@@ -66,7 +66,7 @@ GROUPS = (
         "Membership and failure detection",
         "A node with a local health score of *n* takes up to 1 + *n* times as long to suspect a "
         "member. Frequent refutations identify a node that is "
-        "[flapping](troubleshooting.md#members-flap).",
+        "[flapping](troubleshooting.md#members-and-links).",
         "members probes_ accusations_ refutations_ local_health",
     ),
     (
