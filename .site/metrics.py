@@ -207,7 +207,8 @@ publish again what the node sent while its clock was wrong. |
 `client.lost`, `client.error` | Check the local [client](clients.md) and its thread limit. |
 | `cert.expiring`, `crl.expiring`, `link.expired`, `files.refused`, `credentials.refused`, \
 `credentials.revoked`, `policy.refused`, `crl.unusable` | Renew or repair the \
-[certificate](certificates.md), CRL or policy. |
+[certificate](certificates.md), CRL or policy. If a CRL was rolled back or its number fell, \
+first [revoke again](certificates.md#restoring-or-copying-a-ca) in the CA that renews it. |
 | `log.incomplete` | The [security log](security-log.md#write-failures) cannot be written. \
 Check its disk and directory. |
 | `node.key_unfetched` | Keep a reader of the [private topic](authorization.md#private-topics) \

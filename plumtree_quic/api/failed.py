@@ -9,7 +9,7 @@ from plumtree_quic.ids import MessageId
 @unpickle_with_defaults
 @attrs.frozen
 class FailedMessage:
-    """A job that stays in its publisher's outbox until it is retried or discarded.
+    """A job that stays with its publisher or named keepers until it is retried or discarded.
 
     Example::
 

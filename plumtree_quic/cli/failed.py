@@ -44,7 +44,7 @@ def failed(
     """List, retry or discard the failed jobs of GROUP, a group declared with keep_for.
 
     Prints the ID, topic and age of each job, oldest first. To learn why one has failed, search the
-    logs of the workers and the publisher for its ID.
+    logs of the workers, the publisher and any named keepers for its ID.
 
     --retry and --discard need --all or IDs, and only the node's own user and root may use them.
     With '-' as the ID, the command reads the first word of each line of stdin.
