@@ -1,6 +1,7 @@
-"""Each release in the changelog lists its sections in the standard order."""
+"""Each release in the changelog has a date, and lists its sections in the standard order."""
 
 import re
+from datetime import date
 
 import pytest
 
@@ -8,7 +9,15 @@ from tests.rigs.pages import ROOT, anchors
 
 TEXT = (ROOT / "CHANGELOG.md").read_text()
 RELEASES = re.split(r"^(?=## )", TEXT, flags=re.MULTILINE)[1:]
-SECTIONS = ("Highlights", "Security", "Changed", "Added", "Fixed", "Upgrading")
+SECTIONS = (
+    "Incompatible changes",
+    "Highlights",
+    "Security",
+    "Changed",
+    "Added",
+    "Fixed",
+    "Upgrading",
+)
 
 each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda text: text.split()[1])
 
@@ -20,10 +29,25 @@ def test_releases_are_listed_newest_first():
 
 
 @each_release
-def test_highlights_come_first_and_sections_are_in_order(release):
+def test_incompatible_changes_come_first_and_sections_are_in_order(release):
     headings = re.findall(r"^### (.*?)(?: from [\d.]+)?$", release, re.MULTILINE)
-    assert headings[0] == "Highlights"
+    assert "Highlights" in headings
+    assert ("Incompatible changes" in headings) == ("Upgrading" in headings or "#from-" in release)
     assert headings == [section for section in SECTIONS if section in headings]
+
+
+def test_every_released_version_has_a_date():
+    labels = [re.match(r"## [\d.]+ \((.+)\)\n", release)[1] for release in RELEASES]
+    if labels[0] == "unreleased":
+        del labels[0]
+    dates = [date.fromisoformat(label) for label in labels]
+    assert dates == sorted(dates, reverse=True)
+
+
+@each_release
+def test_fixes_are_grouped_by_kind(release):
+    fixes = release.partition("### Fixed\n")[2].partition("\n#")[0]
+    assert re.fullmatch(r"(\n\*\*.+\*\*\n\n(- .+\n)+)*\n?", fixes)
 
 
 def test_links_point_to_existing_files_and_sections():
