@@ -534,6 +534,9 @@ async def test_client_fails_over_to_another_instance(pki, tmp_path):
 
     for _ in range(3):
         await start()
+    # A node that is still joining would report a gap of its own.
+    streams = [inside.delivery(node).streams for node, _, _ in running.values()]
+    await until(lambda: all(each.has_baseline for each in streams))
     async with (
         AsyncClient(tmp_path, timeout=WAIT_S) as client,
         client.subscribe(own=True, on_gap=lambda: gaps.append(1)) as messages,
