@@ -208,7 +208,8 @@ publish again what the node sent while its clock was wrong. |
 | `cert.expiring`, `crl.expiring`, `link.expired`, `files.refused`, `credentials.refused`, \
 `credentials.revoked`, `policy.refused`, `crl.unusable` | Renew or repair the \
 [certificate](certificates.md), CRL or policy. If a CRL was rolled back or its number fell, \
-first [revoke again](certificates.md#restoring-or-copying-a-ca) in the CA that renews it. |
+first [repeat the missing revocations](certificates.md#restoring-or-copying-a-ca) in the copy of \
+the CA that issues it. |
 | `log.incomplete` | The [security log](security-log.md#write-failures) cannot be written. \
 Check its disk and directory. |
 | `node.key_unfetched` | Keep a reader of the [private topic](authorization.md#private-topics) \

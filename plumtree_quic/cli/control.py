@@ -275,8 +275,8 @@ def forget_group(state_dir: str, as_json: bool, group: str) -> None:
     jobs, and only the node's own user and root may do it. Remove the declaration from the code or
     settings too. Instances that share a state directory each have a subdirectory to run it in.
 
-    Exits with 1 if the node does not keep the group, or if the group still has replicas. They may
-    keep running if this publisher has no jobs left, and their named keepers declare publishers.
+    Exits with 1 if the node does not keep the group, or if the group still has replicas. Replicas
+    are allowed if this node has no jobs left, and the group's named keepers declare publishers.
     """
     from plumtree_quic.api.work import check_group_name  # slow to import
 
