@@ -130,7 +130,7 @@ class Consumers:
         """Judge a bundle on the group's topics, or else the whole stream."""
         if not group.work.is_durable_group:
             return False
-        if group.has_declaring_keeper(stream):
+        if group.has_keeper_with_publishers(stream):
             return True  # those keepers report what they lack themselves
         if bundle is None and (group, stream) in self._declared:
             return self._declared[group, stream]

@@ -213,7 +213,7 @@ class Adoption:
             return None
         keeper = self._discovery.keeper
         for directory in (sibling.directory, *([keeper.directory] if keeper else [])):
-            if any(each.is_shared for each in directory.declared.values()):
+            if any(each.has_publishers for each in directory.declared.values()):
                 raise StoreError("a keeper that declares publishers cannot share its directory")
         sibling.attach()
         # Without corruption, the rows were deleted ahead of the ledgers, on a full disk.

@@ -111,8 +111,8 @@ class Inquiries:
 
     async def _ask(self, group: KeptGroup, keeper: NodeId) -> None:
         ledger = group.ledger
-        is_shared = ledger.declared is not None and ledger.declared.is_shared
-        may_finish = not is_shared or self._streams.has_local_identity(keeper)
+        has_publishers = ledger.declared is not None and ledger.declared.has_publishers
+        may_finish = not has_publishers or self._streams.has_local_identity(keeper)
         asked_at = time.monotonic()
         held: SeqSets[Process] = SeqSets()
         questions = deque(

@@ -33,7 +33,7 @@ logger = logging.getLogger("plumtree_quic")
 _NODE_IDS = "publishers"
 _DECLARED = "declared "
 # Marks a group with `publishers`, in case its record becomes corrupt.
-_SHARED = "shared "
+_WITH_PUBLISHERS = "shared "
 _T = TypeVar("_T")
 
 
@@ -52,7 +52,7 @@ class SavedLedgers:
     written_bytes: int = 0
     _saved: dict[str, bytes] = attrs.field(init=False)
     _declared_names: set[str] = attrs.field(factory=set)
-    _shared_names: set[str] = attrs.field(factory=set)
+    _names_with_publishers: set[str] = attrs.field(factory=set)
 
     def __attrs_post_init__(self) -> None:
         self._saved = {name: data for name, data in self._recovered.items() if name != _NODE_IDS}
@@ -68,8 +68,8 @@ class SavedLedgers:
         for key in (each for each in values if each.startswith(_DECLARED)):
             name = key.removeprefix(_DECLARED)
             self._declared_names.add(name)
-            if _SHARED + name in values:
-                self._shared_names.add(name)
+            if _WITH_PUBLISHERS + name in values:
+                self._names_with_publishers.add(name)
             try:
                 declaration, earlier_topics, sets, other_keepers = read_declared(values[key])
             except WireError:
@@ -82,9 +82,9 @@ class SavedLedgers:
             yield group
 
     @property
-    def is_shared_group_corrupt(self) -> bool:
+    def has_corrupt_group_with_publishers(self) -> bool:
         """Whether one of `corrupt_names` was declared with `publishers`."""
-        return not self.corrupt_names.isdisjoint(self._shared_names)
+        return not self.corrupt_names.isdisjoint(self._names_with_publishers)
 
     def read_node_ids(self) -> list[NodeId]:
         """Return the IDs under which this node has published, newest first."""
@@ -138,9 +138,9 @@ class SavedLedgers:
             return 0
         ticket = 0
         for name, group in groups.items():
-            if group.is_shared and name not in self._shared_names:
-                self._shared_names.add(name)
-                store.put_outbox_value(_SHARED + name, b"1")
+            if group.has_publishers and name not in self._names_with_publishers:
+                self._names_with_publishers.add(name)
+                store.put_outbox_value(_WITH_PUBLISHERS + name, b"1")
             if group.is_changed:
                 group.is_changed = group.has_unsaved_failures = False
                 data = pack_declared(
@@ -149,9 +149,9 @@ class SavedLedgers:
                 self.written_bytes += len(data)
                 ticket = store.put_outbox_value(_DECLARED + name, data)
         for name in sorted(self._declared_names - groups.keys() - self.corrupt_names):
-            if name in self._shared_names:
-                self._shared_names.remove(name)
-                store.forget_outbox_value(_SHARED + name)
+            if name in self._names_with_publishers:
+                self._names_with_publishers.remove(name)
+                store.forget_outbox_value(_WITH_PUBLISHERS + name)
             ticket = store.forget_outbox_value(_DECLARED + name)
         self._declared_names = groups.keys() | self.corrupt_names
         return ticket

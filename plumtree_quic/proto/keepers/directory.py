@@ -46,7 +46,7 @@ class Directory:
         unknown: the candidates that have no ledger because they have yet to describe their group.
         refused: those that have none because of the limits.
         remembered: the groups that get a ledger without a greeting; see notice_table.py.
-        copiers: for each group name, the live members that declare it with `publishers`.
+        keepers_with_publishers: by group name, the live members that declare it with `publishers`.
         to_greet: the replicas that must be asked for their shape, by candidate.
     """
 
@@ -58,7 +58,7 @@ class Directory:
     unknown: set[Candidate] = attrs.field(factory=set)
     refused: set[Candidate] = attrs.field(factory=set)
     remembered: dict[Candidate, Shape] = attrs.field(factory=dict)
-    copiers: dict[str, list[NodeId]] = attrs.field(factory=dict)
+    keepers_with_publishers: dict[str, list[NodeId]] = attrs.field(factory=dict)
     to_greet: dict[Candidate, dict[Process, NodeId]] = attrs.field(factory=dict)
     _greeted: dict[tuple[Candidate, Process], Shape] = attrs.field(factory=dict)
     # Replicas differ during a rolling update. The newest live one speaks for its identity.
@@ -89,10 +89,10 @@ class Directory:
 
     def has_moved(self, declared: DeclaredGroup) -> bool:
         """Whether a publisher has no jobs left for a group, which named keepers now declare."""
-        if declared.is_shared or declared.pending or declared.failed or not declared.is_loaded:
+        if declared.has_publishers or declared.pending or declared.failed or not declared.is_loaded:
             return False
-        copiers = self.copiers.get(declared.name, ())
-        return any(ledger.names(each) for ledger in declared.ledgers for each in copiers)
+        keepers = self.keepers_with_publishers.get(declared.name, ())
+        return any(ledger.names(each) for ledger in declared.ledgers for each in keepers)
 
     def is_greeting(self, declared: DeclaredGroup) -> bool:
         """Whether a replica of a declared group has yet to get a ledger."""
@@ -175,8 +175,9 @@ class Directory:
             # A ledger must have as pending whatever its declared group has.
             ledger.is_loaded &= declared in (ledger.declared, None)
             ledger.declared = declared
-            copiers = () if declared and declared.is_shared else self.copiers.get(ledger.name, ())
-            ledger.is_delegated = any(map(ledger.names, copiers))
+            has_publishers = declared is not None and declared.has_publishers
+            keepers = () if has_publishers else self.keepers_with_publishers.get(ledger.name, ())
+            ledger.has_keeper_with_publishers = any(map(ledger.names, keepers))
         for ledgers in by_name.values():
             for ledger in ledgers:
                 ledger.versions = [

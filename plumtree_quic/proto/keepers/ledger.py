@@ -51,8 +51,9 @@ class Ledger:
         unreported: the expired messages whose report may still be held back by a rate limit. They
             are saved as pending, so that they expire again if the keeper crashes before then.
         confirmed: messages that a named keeper has confirmed, so they cannot be lost here.
-        is_delegated: whether a live named keeper declares the group with `publishers`, and this
-            node does not. That keeper reports failed jobs and the lack of replicas.
+        has_keeper_with_publishers: whether a live named keeper declares the group with
+            `publishers`, and this node does not. That keeper reports failed jobs and the lack of
+            replicas.
         is_loaded: whether it includes the messages that were retained before it was opened.
         is_changed: whether it differs from its stored copy.
     """
@@ -70,7 +71,7 @@ class Ledger:
     touched: SeqSets[Process] = attrs.field(factory=SeqSets)
     unreported: SeqSets[Process] = attrs.field(factory=SeqSets)
     confirmed: SeqSets[Process] = attrs.field(factory=SeqSets)
-    is_delegated: bool = False
+    has_keeper_with_publishers: bool = False
     is_loaded: bool = False
     is_changed: bool = True
     _saved: SavedLedger | None = None
@@ -105,7 +106,7 @@ class Ledger:
     def is_refilled(self, stream: Process, ranges: Sequence[Range]) -> bool:
         """Whether other keepers account for messages that gossip has not delivered."""
         declared = self.declared
-        if declared is None or not (declared.is_shared and ranges):
+        if declared is None or not (declared.has_publishers and ranges):
             return False
         if not set(self.shape.topics) <= set(declared.declaration.topics):
             return False  # the messages on further topics count as closed
@@ -156,7 +157,7 @@ class Ledger:
             return
         done = self.pending.inside(stream, progress.done)
         dropped = self.pending.inside(stream, progress.dropped)
-        if not self.is_delegated:
+        if not self.has_keeper_with_publishers:
             self.lost["dropped"] += size_of(self._undeclared(stream, dropped))
         if done:
             self.finish(stream, done, dropped)

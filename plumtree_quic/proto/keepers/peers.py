@@ -1,4 +1,4 @@
-"""How the keepers of a shared group, one that is declared with `publishers`, compare their records.
+"""How the keepers that declare a group with `publishers` compare their records.
 
 At each keeper, a job only moves forward: unknown, pending, failed, closed. The keepers read each
 other's records and take the later state, so they need no leader. Two rules protect the last copy:
@@ -130,7 +130,7 @@ class Peer:
 
 @attrs.define(eq=False, repr=False)
 class Peers:
-    """The other keepers of a shared group.
+    """The other keepers of a group with `publishers`.
 
     Attributes:
         known: those that should have this keeper's jobs. They are saved with the record.

@@ -1,4 +1,4 @@
-"""The records that the keepers of a shared group exchange."""
+"""The records that the keepers of a group with `publishers` exchange."""
 
 from random import Random
 
