@@ -13,7 +13,8 @@ import pytest
 from tests.rigs.marks import sweep
 
 HERE = Path(__file__).parent
-# The version of aioquic for each release. scripts/venv installs them in RELEASED_LIBRARIES.
+# The version of aioquic for each release. scripts/venv installs them in RELEASED_LIBRARIES, except
+# for the version in tests/constraints.txt, which the environment has anyway.
 AIOQUIC = {
     "0.1.0": "1.7.2",
     "0.2.0": "1.7.2",
@@ -22,6 +23,7 @@ AIOQUIC = {
     "0.5.0": "1.9.3",
     "0.6.0": "1.9.3",
     "0.7.0": "1.9.3",
+    "0.8.0": "1.11.0",
 }
 RELEASES = tuple(AIOQUIC)
 RELEASED_LIBRARIES = Path(sys.prefix) / "compat"

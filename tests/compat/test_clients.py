@@ -135,13 +135,13 @@ async def test_losses_are_not_reported_until_the_node_is_upgraded(
             await until(lambda: node.stats()["messages_failed"] == 2)
 
 
-@since("0.3.0")
+@since("0.3.0", ci=["0.3.0", "0.4.0", "0.5.0"])
 async def test_released_client_whose_subscriber_fails_keeps_working(released, pki, tmp_path):
     async with serving(pki, tmp_path):
         assert await run_client(FAILING_CLIENT, released, tmp_path) == b"True\n"
 
 
-@since("0.2.0")
+@since("0.2.0", ci=["0.2.0", "0.3.0", "0.4.0", "0.5.0"])
 async def test_released_client_publishes_and_waits_for_coverage(released, pki, tmp_path):
     async with serving(pki, tmp_path):
         assert await run_client(CLIENT, released, tmp_path) == b"0\n"

@@ -65,7 +65,7 @@ def test_program_that_worked_on_the_release_still_works(program, released, curre
         subprocess.run(command, env=environ, cwd=tmp_path, check=True)
 
 
-@since("0.4.0")
+@since("0.4.0", ci=["0.4.0", "0.5.0", "0.6.0"])
 async def test_released_client_sees_a_shed_request_as_a_timeout(release, released, pki, tmp_path):
     command = [sys.executable, "-c", OLD_CLIENT]
     async with serving_a_stuck_handler(pki, tmp_path):

@@ -1,10 +1,10 @@
-"""A released replica gets no spares, which it would run out of turn."""
+"""A replica of 0.7.0 gets no spares, which it would run out of turn."""
 
 import pytest
 
 from plumtree_quic.proto.groups import horizon
 from plumtree_quic.proto.groups.peer import Peer
-from tests.compat.conftest import since
+from tests.compat.conftest import between
 from tests.compat.test_wire_1_5 import (  # noqa: F401
     KEY,
     add_replica,
@@ -20,7 +20,7 @@ from tests.rigs.waiting import until
 pytestmark = pytest.mark.slow
 
 
-@since("0.7.0")
+@between("0.7.0", "0.7.0")
 async def test_only_an_upgraded_replica_gets_spares(mixed, environ, is_old, monkeypatch):  # noqa: F811
     reports = record_results(monkeypatch, Peer, "start_report")
     monkeypatch.setattr(horizon, "TIMEOUT_S", 0.0)
