@@ -211,8 +211,8 @@ class Client:
         may already have been sent; the error says what is known. An outbox that fills up partway
         raises StoreError, because OutboxFull means that nothing was sent.
 
-        The receipt has the first message's ID. Its methods wait for all of the messages, but raise
-        LocalProtocolError if sending took more than 1,024 calls to the node.
+        The receipt has the first message's ID. Its methods wait for all of the messages, but can
+        raise LocalProtocolError if sending took more than 1,024 calls to the node.
         Each call carries up to 64 KiB or 1,024 messages, or a single larger message.
         """
         operation = self._calls.broadcast_many(payloads, topic, headers, trace)

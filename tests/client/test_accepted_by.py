@@ -12,7 +12,7 @@ from plumtree_quic import (
     ReplyLost,
     SqliteStore,
 )
-from plumtree_quic.admin import client_sessions
+from plumtree_quic.admin import client_receipts, client_sessions
 from plumtree_quic.admin.control_server import ControlServer
 from tests.rigs import nodes
 from tests.rigs.clients import replica_of, serving
@@ -169,7 +169,7 @@ async def test_malformed_calls_fail_and_keep_the_connection(node, tmp_path):
 
 
 async def test_receipt_that_the_node_no_longer_tracks_is_an_error(node, tmp_path, monkeypatch):
-    monkeypatch.setattr(client_sessions, "MAX_RECEIPTS", 1)
+    monkeypatch.setattr(client_receipts, "MIN_RECEIPTS", 1)
     async with AsyncClient(tmp_path) as client:
         receipt = await client.broadcast(b"tea", "orders")
         await client.broadcast(b"coffee", "orders")
