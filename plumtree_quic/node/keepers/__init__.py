@@ -15,7 +15,7 @@ A confirmation is true
   Its stored record names the publisher's stream      copies.py           _is_saved
   It may deliver the job, and the replicas name it    copies.py           _refusal
   A job is pending only once it is committed          intake.py           take
-  That includes all of its chunks and keys            intake.py           _add
+  That includes all of its chunks and keys            intake.py           _check_complete
   A job that it has refused is never closed           intake.py           exempt
 A confirmed job stays on disk
   A full outbox refuses new jobs                      intake.py           _refusal
