@@ -68,6 +68,15 @@ def test_architecture_page_lists_every_package_and_only_existing_files():
     assert sorted(name for name in missing if not (ROOT / name).exists()) == []
 
 
+def test_map_of_the_keepers_invariants_names_existing_functions():
+    text = (PACKAGE / "node/keepers/__init__.py").read_text()
+    rows = re.findall(r"^  \w.* (proto/)?(\w+\.py) +(\w+)$", text, re.MULTILINE)
+    assert len(rows) == len(re.findall(r"^  \w", text, re.MULTILINE)) > 0
+    for is_proto, file, function in rows:
+        path = PACKAGE / ("proto" if is_proto else "node") / "keepers" / file
+        assert f"def {function}(" in path.read_text(), (file, function)
+
+
 def test_api_package_does_not_import_its_users_even_for_annotations():
     """The import contracts ignore imports under TYPE_CHECKING."""
     found = [

@@ -71,7 +71,7 @@ def seed_inputs(target: str) -> list[bytes]:
             row = copies.RecordRow(stream, 1, 9, True, spans, spans[:1], spans[1:], ())
             messages = (
                 copies.Confirm(1, "billing", "charges", 7, spans),
-                copies.Verdict(spans[:1], spans[1:], "full"),
+                copies.Verdict(spans[:1], spans[1:], "full", 9, spans[1:]),
                 copies.Compare(1, "billing", ("charges", "pay.*"), 3, (stream, 5), 4),
                 copies.RecordPage(is_declared=True, has_same_topics=True, rows=(row,)),
                 copies.Fetch(1, stream, spans, b"key"),

@@ -130,3 +130,40 @@ def test_outlier_is_reported_after_five_consecutive_seconds():
         record(slow, 12.0 + MAX_SLOW_S - 0.1, 12.0 + MAX_SLOW_S - 0.1, reset_others=True) == set()
     )
     assert record(slow, 12.0 + MAX_SLOW_S, 12.0 + MAX_SLOW_S, reset_others=True) == slow
+
+
+def keepers(*names):
+    rig = Rig("reader")
+    for name in names:
+        rig.members[name] = LiveMember(key(name), node(name), 1, "", False, is_keeper=True)
+    rig.required()
+    return rig
+
+
+def miss(rig, *names):
+    """Finish a query that all other members have confirmed. Return who must be left behind."""
+    missing = set(map(prefix, names))
+    found = rig.receivers.record_keepers(set(map(prefix, rig.members)) - missing, missing)
+    return {name for name in rig.members if prefix(name) in found}
+
+
+def test_keeper_is_left_behind_after_two_consecutive_misses():
+    rig = keepers("k#1", "k#2", "k#3")
+    assert miss(rig, "k#3") == miss(rig) == miss(rig, "k#3", "reader") == set()
+    assert miss(rig, "k#3", "reader") == {"k#3"}
+    rig.receivers.mark_lagging([prefix("k#3")])
+    assert miss(rig, "k#3") == set()
+
+
+@pytest.mark.parametrize(
+    ("members", "missing"),
+    [
+        (["k#1"], ["k#1"]),
+        (["k#1", "k#2"], ["k#1"]),
+        (["k#1", "k#2", "k#3"], ["k#1", "k#2"]),
+        (["k#1", "other#1", "other#2"], ["k#1"]),
+    ],
+)
+def test_keeper_is_awaited_unless_most_of_its_identity_confirm(members, missing):
+    rig = keepers(*members)
+    assert [miss(rig, *missing) for _ in range(5)] == [set()] * 5
