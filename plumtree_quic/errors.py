@@ -287,6 +287,8 @@ class IdentityConflict(IdentityError):
     """This node stopped because another process with the same ID has a later start time.
 
     If the clock was set back before a restart, the "other process" may be this node's predecessor.
+    A publisher also stops if a keeper knows message IDs that it has not used yet, as after a
+    restore from a memory snapshot.
     """
 
 
