@@ -14,7 +14,7 @@ import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.groups import MAX_REPORT_RANGES, Positions, Process
-from plumtree_quic.proto.groups.backlog import Declined, Entry
+from plumtree_quic.proto.groups.backlog import Backlog, Declined, Entry, Parcel
 
 # Long enough for a keeper to notice that its replica has failed, and to turn to another.
 BARRIER_TIMEOUT_S = 6.0
@@ -85,6 +85,15 @@ class Barriers:
         """Whether a message must wait."""
         origin, epoch = stream
         return origin in self.active and (epoch, seq) >= self.active[origin]
+
+    def load_behind(self, backlog: Backlog) -> tuple[int, int]:
+        """Return the number and size of the pending messages that must wait, at any replica."""
+        parcels: list[Parcel] = []
+        for (origin, epoch), state in backlog.streams.items() if self.active else ():
+            if self.holds((origin, epoch), last := state.parcels.held.highest):
+                barrier_epoch, seq = self.active[origin]
+                parcels += state.parcels.between(seq if epoch == barrier_epoch else 1, last)
+        return sum(len(each.entries) for each in parcels), sum(each.size for each in parcels)
 
     def is_moving(self, now: float) -> bool:
         """Whether a keeper is making progress."""
