@@ -7,6 +7,7 @@ import time
 import pytest
 
 from plumtree_quic import PlumtreeConfig
+from plumtree_quic.driver.private.key_client import KeyClient
 from plumtree_quic.node.keepers.intake import MAX_WAIT_S
 from plumtree_quic.testing import cluster
 from tests.rigs.copies import KEEPER, Disk, Vault
@@ -62,6 +63,27 @@ async def test_publisher_leaves_a_hung_keeper_behind_which_catches_up_later(capl
         await asyncio.sleep(60)
         assert vault.counts("pending") == [231] * 3
         assert (vault.counts("refused"), vault.losses) == ([0] * 3, {})
+
+
+@virtual
+async def test_light_traffic_shows_that_a_keeper_has_recovered(monkeypatch):
+    async with cluster(0, config=PlumtreeConfig()) as net:
+        vault = await Vault(net).open_all()
+        await slowest_of(vault, 30)
+        vault.disks["c"].stall()
+        await slowest_of(vault, 100)
+        await asyncio.sleep(5)
+        missed = vault.sent
+        may_confirm = KeyClient.may_confirm
+
+        def lacks_missed(client, origin, epoch, first, *arguments):
+            return first > missed and may_confirm(client, origin, epoch, first, *arguments)
+
+        monkeypatch.setattr(KeyClient, "may_confirm", lacks_missed)  # as if those had expired
+        vault.disks["c"].resume()
+        assert "no longer waits" in " ".join(vault.web.health().reasons)
+        await vault.publish(12, interval_s=5)
+        assert "no longer waits" not in " ".join(vault.web.health().reasons)
 
 
 @pytest.mark.parametrize(("names", "hung"), [("ab", "b"), ("abc", "bc")])
