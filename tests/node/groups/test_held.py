@@ -63,6 +63,24 @@ async def test_finished_jobs_do_not_repeat_if_the_workers_start_first(workers, k
 
 
 @virtual
+async def test_history_that_arrives_after_its_publishers_new_jobs_is_not_reported_as_late():
+    async with cluster(0) as net:
+        vault = await Vault(net).open_all()
+        await vault.confirm(8, copies=3)
+        await vault.web.leave()
+        await vault.web.shutdown()
+        await asyncio.gather(*(vault.keepers.pop(name).shutdown() for name in "abc"))
+        await vault.open("web#1", store=None)
+        await vault.add(1)
+        await vault.publish(2)
+        await asyncio.sleep(20)
+        for name in "abc":
+            await vault.keeper(name)
+        await asyncio.sleep(20)
+        assert (vault.missing, vault.repeats, vault.losses) == ([], 0, {})
+
+
+@virtual
 async def test_history_that_no_keeper_has_runs_soon_after_one_has_called(caplog):
     async with cluster(0) as net:
         vault = await leave_history(net)
