@@ -145,6 +145,20 @@ async def test_expired_job_that_all_keepers_lack_fails_early_with_that_reason():
 
 
 @virtual
+async def test_keepers_ordered_reader_does_not_wait_for_an_expired_job_that_was_asked_about():
+    async with cluster(0, config=SHORT_CACHE) as net:
+        vault = await open_without_keepers(net)
+        receipts = [await vault.publish(1) for _ in range(5)]
+        await asyncio.sleep(30)
+        await start_keepers(vault, "a")
+        assert GONE in await vault.refusal(receipts[2], copies=1)
+        orders = vault.keepers["a"].subscribe("orders", order="fifo")
+        await vault.publish(1)
+        async with asyncio.timeout(6):
+            assert (await anext(orders)).payload == b"5"
+
+
+@virtual
 async def test_expired_job_is_awaited_while_too_few_keepers_are_live():
     async with cluster(0, config=SHORT_CACHE) as net:
         vault = await open_without_keepers(net)
