@@ -7,7 +7,7 @@ import pytest
 from plumtree_quic import MemoryStore, PlumtreeConfig
 from plumtree_quic.testing import cluster
 from tests.rigs.copies import KEEPER, Disk, Vault
-from tests.rigs.durable import Shop
+from tests.rigs.durable import Shop, number_of
 from tests.rigs.private import virtual
 
 pytestmark = pytest.mark.slow
@@ -44,13 +44,42 @@ async def test_new_jobs_wait_for_deferred_ones_and_then_arrive_by_gossip_again(r
 
 
 @virtual
-async def test_outbox_that_exceeds_the_backlog_of_a_new_replica_runs_before_new_jobs():
+async def test_slow_key_in_a_large_outbox_does_not_hold_up_new_jobs_with_other_keys():
     async with cluster(0) as net:
-        shop = await open_declared(net, call_s=0.2)
-        await shop.publish(80, interval_s=0.002)
+        shop = await open_declared(net, key=lambda each: str(max(29, number_of(each))))
+        shop.before_call = lambda _, each: asyncio.sleep(10 * (number_of(each) < 30))
+        await shop.publish(30)
         await shop.add(1, node_options=SMALL)
-        await shop.publish(60, interval_s=0.05)
-        await assert_all_run_in_order(shop, within_s=8)
+        await asyncio.sleep(10)
+        await shop.publish(5)
+        await asyncio.sleep(2)
+        assert set(range(30, 35)) <= set(shop.calls)
+
+
+@virtual
+async def test_replica_ignores_the_confirmed_jobs_that_a_larger_one_forwards_until_they_fit():
+    async with cluster(0) as net:
+        vault = await Vault(net, call_s=0.3).open_all()
+        await vault.add(1)
+        await vault.add(1, node_options=SMALL)
+        await asyncio.sleep(3)
+        await vault.confirm(120)
+        await asyncio.sleep(100)
+        assert (vault.missing, vault.repeats, +vault.losses) == ([], 0, {})
+        assert vault.counts("failed") == [0, 0, 0]
+
+
+@virtual
+async def test_replica_puts_off_a_keepers_page_that_does_not_fit():
+    async with cluster(0) as net:
+        shop = await open_declared(net, call_s=0.3)
+        for _ in range(6):
+            await shop.web.broadcast_many([b"%d" % (shop.sent + at) for at in range(25)], "orders")
+            shop.sent += 25
+            await asyncio.sleep(0.1)
+        await shop.add(1, node_options=SMALL)
+        await asyncio.sleep(40)
+        assert (shop.missing, shop.repeats, await shop.web.failed("g")) == ([], 0, [])
 
 
 @virtual
