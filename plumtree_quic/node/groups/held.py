@@ -34,18 +34,19 @@ class HeldJobs:
     count: int = 0
     _size: int = 0
     _parcels: deque[Parcel] = attrs.field(factory=deque)
+    # When to release the present jobs, and when to stop holding any.
     _release_at: float = inf
-    _informed_at: float = inf
+    _ends_at: float = inf
 
     def on_named_keeper(self, now: float) -> None:
         """Note that a named keeper has greeted the replica."""
-        self._informed_at = min(self._informed_at, now + RESULTS_DELAY_S)
+        self._ends_at = min(self._ends_at, now + RESULTS_DELAY_S)
 
     def hold(self, parcel: Parcel, now: float) -> bool:
         """Return whether a parcel of history waits here. If not, pass it to the replica."""
         replica = self._replica
         is_working = not (replica.is_leaving or replica.is_standby)
-        if not (is_working and now < self._informed_at and self._is_unknown(parcel)):
+        if not (is_working and now < self._ends_at and self._is_unknown(parcel)):
             return False
         if not self._parcels:
             self._release_at = now + MAX_HOLD_S
@@ -65,12 +66,13 @@ class HeldJobs:
             self._release_oldest(now)
         if not self._parcels:
             return
-        if now >= self._informed_at:
+        if now >= self._ends_at:
             self.release(now)
         elif now >= self._release_at:
             self._give_up("it has waited for five minutes", now)
         elif self.count > self._replica.room(ROOM_SHARE, self._size):
             # The other half is for the jobs that keepers offer, so that none of these overflows.
+            self._ends_at = now
             self._give_up("its backlog is half full", now)
 
     def _give_up(self, reason: str, now: float) -> None:

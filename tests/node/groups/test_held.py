@@ -138,7 +138,8 @@ async def test_history_that_exceeds_half_of_the_backlog_runs_at_once(caplog):
         await vault.add(1, node_options={"config": PlumtreeConfig.lan(group_max_messages=100)})
         await asyncio.sleep(20)
         assert (vault.missing, vault.repeats, vault.losses) == ([], 0, {})
-        assert "half full" in gave_up(caplog)[0]
+        (line,) = gave_up(caplog)
+        assert "half full" in line
 
 
 @virtual
