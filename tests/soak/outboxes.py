@@ -1,4 +1,4 @@
-"""Reads from a stopped publisher's store which jobs it has not recorded as finished."""
+"""Reads from a stopped keeper's store which jobs it has recorded as finished."""
 
 from plumtree_quic import MessageId
 from plumtree_quic.ids import member_key
@@ -14,6 +14,16 @@ def unfinished_jobs(store):
         for seq in range(row.first, row.last + 1):
             if not any(_is_finished(group, stream, (seq, seq)) for group in groups):
                 yield MessageId(row.origin, row.epoch, seq)
+
+
+def finished_jobs(store, message_ids):
+    """Return those of these messages that a store's declared group has recorded as finished."""
+    [group] = SavedLedgers(store, {}).read_declared(store.recover_outbox().values)
+    return {
+        each
+        for each in message_ids
+        if _is_finished(group, (member_key(each.origin), each.epoch), (each.seq, each.seq))
+    }
 
 
 def failed_count(store):

@@ -23,14 +23,16 @@
    The list is true, a retry runs only in its group, and `OutboxFull` means that the outbox was
    nearly full and that nothing was sent (declared.py).
 9. After a graceful stop of all nodes, they can start in any order and number. No declared job that
-   its publisher had recorded as finished runs again or is listed as failed, no pending job is lost,
-   and no loss alarm or security warning is false (finished.py). A named keeper, and a node that
-   starts before those with stores, have exemptions.
+   its publisher, or with "copies" every keeper, had recorded as finished runs again or is listed as
+   failed, no pending job is lost, and no loss alarm or security warning is false (finished.py). A
+   named keeper without `publishers`, and a node that starts before those with stores, have
+   exemptions.
 10. A job that `kept_by` has confirmed is handled or listed as failed, with no exemption, although
     its publisher is killed and the keepers lose their disks one at a time. `kept_by` is true, and
     succeeds if two keepers are in reach and have room. No publisher or replica that sees a keeper
     reports such a job as lost (copies.py, losses.py). An empty keeper refills, and in the end all
-    keepers are empty (replacements.py).
+    keepers are empty (replacements.py). One hung disk blocks no `broadcast` for over 8 s, and its
+    keeper catches up within a minute of recovering (hung_disks.py).
 
 Secrecy has no exemptions.
 """
@@ -202,6 +204,7 @@ CHECKS = (
     copies.check_unlisted,
     copies.check_publisher_health,
     copies.check_kept_by,
+    copies.check_hung_disks,
     order.check_once,
     order.check_no_duplicates,
     order.check_exclusion,
@@ -227,6 +230,8 @@ RESTART_CHECKS = (
     losses.check_reports,
     losses.check_gaps,
     declared.check_listed,
+    copies.check_confirmed,
+    copies.check_kept_by,
     order.check_once,
     check_health,
     check_audience,

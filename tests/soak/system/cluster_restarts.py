@@ -7,18 +7,18 @@ single site and at most 16 nodes. `--without full_restart` omits it.
 
 import asyncio
 
-from tests.soak.outboxes import unfinished_jobs
+from tests.soak.outboxes import finished_jobs, unfinished_jobs
 from tests.soak.system import losses
 from tests.soak.system.blackouts import gather
 from tests.soak.system.history import GROUP, SPREAD_S, ClusterRestart
-from tests.soak.system.plan import INSTANCES
+from tests.soak.system.plan import INSTANCES, KEEPERS
 
 # The second one shows what the nodes made of the first, such as the jobs that they adopted.
 RESTART_COUNT = 2
 STOP_GAPS_S = (0.0, 0.0, 0.3, 2.0)
 # New replicas begin work after about 3 s, and an instance adopts after 10 s.
 START_GAPS_S = (0.01, 0.01, 0.5, 4.0, 12.0)
-# A publisher can return after the others' new jobs have expired, if that takes at most this long.
+# A publisher or keeper can return after new jobs have expired, if that takes at most this long.
 MAX_ABSENCE_S = 60.0
 # Covers an adoption, and the time for which `on_loss` is throttled.
 UPTIME_S = 15.0
@@ -56,7 +56,8 @@ class ClusterRestarts:
         await asyncio.sleep(SPREAD_S)
         blackout = self._blackouts.record()
         # Undeclared work must outlast both restarts, with all of their gaps.
-        if plan.work_retention_s("api-1") > 3 * plan.store_retention_s + 3_600.0:
+        is_lasting = plan.work_retention_s("api-1") > 3 * plan.store_retention_s + 3_600.0
+        if is_lasting or "copies" in plan:
             await self._leave_jobs_pending()
         await self._stop(deployment.nodes)
         self._record_stop(restart)
@@ -114,8 +115,12 @@ class ClusterRestarts:
         restart.stopped_at = deployment.now()
         jobs = losses.owed_to(history, GROUP)
         settled = [sent for sent in jobs if losses.is_settled(history, GROUP, sent)]
-        if "declared" in plan:
-            stores = [deployment.stores[name] for name in plan.publisher_names]
+        stores = [deployment.stores[name] for name in plan.declarer_names]
+        if "copies" in plan:
+            ids = [sent.id for sent in settled]
+            finished = set.intersection(*(finished_jobs(store, ids) for store in stores))
+            restart.finished = [sent for sent in settled if sent.id in finished]
+        elif "declared" in plan:
             unfinished = {each for store in stores for each in unfinished_jobs(store)}
             declared = [sent for sent in settled if plan.declares(sent.publisher.name)]
             restart.finished = [sent for sent in declared if sent.id not in unfinished]
@@ -133,14 +138,22 @@ class ClusterRestarts:
     async def _start(self, names):
         deployment, plan, rng = self._deployment, self._plan, self._rng
         absence_s = plan.store_retention_s + 15.0
+        if "copies" in plan:  # keepers are late with any retention
+            absence_s = min(absence_s, MAX_ABSENCE_S)
         is_late = "declared" in plan and absence_s <= MAX_ABSENCE_S and rng.random() < 0.5
+        late_names = self._choose_late_names() if is_late else []
         starts = []
         for name in names:
-            if not (is_late and name == "api-1"):
+            if name not in late_names:
                 await asyncio.sleep(rng.choice(START_GAPS_S) if starts else 0.0)
                 starts.append(deployment.spawn(deployment.start(name)))
         await gather(starts)
         if is_late:
             await self._publish(3)
             await asyncio.sleep(absence_s)
-            await deployment.start("api-1")
+            await gather([deployment.start(name) for name in late_names])
+
+    def _choose_late_names(self):
+        if "copies" in self._plan:
+            return self._rng.sample(KEEPERS, self._rng.randint(1, len(KEEPERS)))
+        return ["api-1"]

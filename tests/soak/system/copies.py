@@ -2,10 +2,14 @@
 
 from math import inf
 
-from tests.soak.system import keepers, losses
+from tests.soak.system import events, keepers, losses
 from tests.soak.system.exemptions import Finding, first_use
 from tests.soak.system.history import GROUP
-from tests.soak.system.plan import COPIES, KEEPERS
+from tests.soak.system.hung_disks import CALM_S
+from tests.soak.system.plan import COPIES, KEEPERS, LARGE_BYTES
+
+# A publisher leaves a keeper behind once it has missed two flow queries.
+MAX_BLOCKED_S = 8.0
 
 
 def is_closed(history, sent):
@@ -75,3 +79,19 @@ def check_kept_by(history):
         elif each.outcome not in ("ok", "waiting"):
             text = f"{each.outcome} in {each.timeout_s:g} s for {each.sent}: {each.error}"
             yield Finding("kept_by succeeds", text, first_use("not confirmed", history, each))
+
+
+def check_hung_disks(history):
+    """One keeper's hung disk does not hold up `broadcast`. waits.py covers all other faults."""
+    faults = events.crashes_of(history.processes) + history.slowdowns
+    faults += events.partitions_of(history, history.processes)
+    for name in KEEPERS:  # without a majority of keepers, a publisher waits
+        faults += events.downtimes_of(history, history.processes_of(name))
+    for sent in history.sent:
+        first, last = sent.began_at, sent.accepted_at
+        is_blocked = first + MAX_BLOCKED_S < last < inf and sent.size < LARGE_BYTES[0]
+        if is_blocked and not any(each.overlaps(first - CALM_S, last) for each in faults):
+            for hang in history.disk_hangs:
+                if hang.overlaps(first, last - MAX_BLOCKED_S):
+                    text = f"{sent} was accepted only at {last:.3f}, during the {hang}"
+                    yield Finding("a hung disk blocks no publisher", text)

@@ -7,11 +7,12 @@ loss can go unnoticed. "Manual:" names the section that describes the behavior.
 """
 
 from collections import defaultdict
-from itertools import pairwise
+from itertools import combinations, pairwise
 from math import inf
 
 import attrs
 
+from plumtree_quic.node.keepers.intake import FULL
 from tests.soak.system import events, keepers
 from tests.soak.system.history import ALWAYS, GROUP, SPREAD_S, WITNESS, Event
 from tests.soak.system.plan import ARCHIVE, COPIES, INSTANCES, KEEPERS, LARGE_BYTES
@@ -29,6 +30,8 @@ RECOVERY_S = 30.0
 SUSPECTS_S = 120.0
 # A simulated adoption takes only iterations of the event loop.
 TRANSFER_S = 0.01
+# A call to a keeper that was out of reach times out after 3 s, and is then made again.
+CONFIRMING_S = 5.0
 
 EXPIRED = (
     "tree_ids_lost",
@@ -1203,20 +1206,39 @@ def job_failed_first(history, confirmation):
 
 @excuses("not confirmed")
 def too_few_keepers_could_confirm(history, confirmation):
-    """The publisher ended or was cut off, or two keepers were away or full."""
+    """While the call ran, no `COPIES` keepers had room, a working disk and a path to the publisher.
+
+    They need those for `CONFIRMING_S`, or for the whole call if that was shorter.
+    Manual: failure-modes.md#jobs-that-are-not-confirmed.
+    """
     sent = confirmation.sent
     publisher = sent.publisher
-    first, last = sent.began_at, sent.accepted_at + confirmation.timeout_s
-    if publisher.served_until < last:
-        yield events.end_of(publisher)
-    for partition in events.partitions_of(history, [publisher]):
-        if partition.overlaps(first - SPREAD_S, last):
-            yield partition
-    away = [name for name in KEEPERS if keepers.is_away(history, name, first - SPREAD_S, last)]
-    if len(KEEPERS) - len(away) < COPIES:
-        yield Event("no keeper", away, first, last)
-    if "full_outbox" in history.plan and "full" in confirmation.error:
-        yield Event("full outbox", KEEPERS, first, last)
+    first = sent.accepted_at
+    last = min(confirmation.ended_at, first + confirmation.timeout_s)
+    full = [
+        name
+        for name in KEEPERS
+        if history.plan.has_small_store(name) and f"{name}: {FULL}" in confirmation.error
+    ]
+    faults = events.partitions_of(history, [publisher])
+    if publisher.served_until < inf:
+        faults.append(attrs.evolve(events.end_of(publisher), ended_at=inf))
+    for names in combinations([name for name in KEEPERS if name not in full], COPIES):
+        periods = [(each.began_at, each.ended_at) for each in faults]
+        periods += [at for name in names for at in keepers.obstacles_to_confirming(history, name)]
+        if _has_time_to_confirm(periods, first, last):
+            return
+    yield from (each for each in faults if each.overlaps(first, last))
+    yield Event("full outbox" if full else "no keeper", KEEPERS, first, last)
+
+
+def _has_time_to_confirm(obstacles, first, last):
+    """Whether these periods leave enough of a call free. Nodes need `SPREAD_S` after each."""
+    needed_s = min(CONFIRMING_S, last - first)
+    for began_at, ended_at in sorted(obstacles):
+        if began_at <= first + needed_s:
+            first = max(first, ended_at + SPREAD_S)
+    return needed_s <= last - first
 
 
 # --- a change to a map is lost --------------------------------------------------------------------

@@ -8,11 +8,11 @@ from math import inf
 from tests.soak.system import losses
 from tests.soak.system.exemptions import Finding, first_use
 from tests.soak.system.history import GROUP
-from tests.soak.system.plan import ARCHIVE
+from tests.soak.system.plan import ARCHIVE, KEEPERS
 
 
 def check_finished(history):
-    """A job that its publisher had recorded as finished does not run, and is not listed."""
+    """A job that its keepers had recorded as finished does not run, and is not listed."""
     recorded_at = {}
     for restart in reversed(history.cluster_restarts):
         recorded_at |= dict.fromkeys(restart.finished, restart.stopped_at)
@@ -31,8 +31,11 @@ def check_finished(history):
 
 
 def check_pending(history):
-    """The group handles each job that was published around a restart, declared or not."""
-    for sent in history.sent:
+    """The group handles each job that was published around a restart, declared or not.
+
+    With "copies", it owes only the confirmed jobs, which copies.py checks.
+    """
+    for sent in () if "copies" in history.plan else history.sent:
         is_owed = sent.is_job and history.restarts_began_at <= sent.accepted_at < inf
         if is_owed and not sent.is_buggy and not losses.is_settled(history, GROUP, sent):
             yield Finding("pending jobs survive a restart", f"{GROUP} lacks {sent}")
@@ -45,6 +48,8 @@ def check_alarms(history):
             if at < history.restarts_began_at:
                 continue
             is_about_jobs = reason.startswith(losses.JOB_PREFIXES)
+            if is_about_jobs and "copies" in history.plan and process.name not in KEEPERS:
+                continue  # losses.py knows which jobs were confirmed, and when keepers were running
             if is_about_jobs or not process.has_other_consumers:
                 text = f"{process.name} reports {count} {reason} at {at:.3f}"
                 is_copy = (process.name, reason) == (ARCHIVE, "kept_expired")

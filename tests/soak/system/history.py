@@ -190,6 +190,7 @@ class ClusterRestart:
 
     Attributes:
         finished: the declared jobs that were finished then, according to the publishers' stores.
+            With "copies", according to the stores of all keepers.
     """
 
     began_at: float
@@ -236,6 +237,7 @@ class Confirmation:
         was_held: whether a replica had held the message when the call returned. For `kept_by`,
             whether enough disks had it, or it was closed.
         is_dropped: whether the error says that a replica has dropped it.
+        ended_at: when `kept_by` returned or raised.
     """
 
     sent: Sent
@@ -244,6 +246,7 @@ class Confirmation:
     was_held: bool
     is_dropped: bool = False
     error: str = ""
+    ended_at: float = inf
 
 
 @attrs.define(eq=False)
@@ -309,6 +312,7 @@ class History:
         adoptions: when an instance opened the store of its sibling, which the event names.
         kept_by: the call of `kept_by` for each job.
         disk_losses: the periods from the loss of a keeper's disk until it had refilled.
+        disk_hangs: the periods in which a keeper's disk committed nothing.
         audiences: the identities that may read each private message, by its ID.
         sources: the message that each dead letter repeats, by the dead letter's ID.
         keys: the keys of each private message, by its ID, with the readers at the time of their
@@ -342,6 +346,7 @@ class History:
     confirmations: list[Confirmation] = attrs.field(factory=list)
     kept_by: dict[Sent, Confirmation] = attrs.field(factory=dict)
     disk_losses: list[Event] = attrs.field(factory=list)
+    disk_hangs: list[Event] = attrs.field(factory=list)
     requests: list[Request] = attrs.field(factory=list)
     map_writes: list[MapWrite] = attrs.field(factory=list)
     audiences: dict[MessageId, set[str]] = attrs.field(factory=dict)

@@ -128,6 +128,14 @@ def compared_at(history, since):
     return since + COMPARISON_S
 
 
+def obstacles_to_confirming(history, name):
+    """Return the periods in which a keeper was down, was cut off or could not write."""
+    periods = list(downtimes_of(history, name))
+    faults = events.partitions_of(history, history.processes_of(name))
+    faults += [each for each in history.disk_hangs if name in each.names]
+    return periods + [(each.began_at, each.ended_at) for each in faults]
+
+
 def lapse_of(history, name, sent, since):
     """Return why a keeper may not have offered a message after `since`, or None if it must."""
     plan = history.plan

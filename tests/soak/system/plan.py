@@ -175,10 +175,15 @@ DURABLE_FEATURES = {
         "three keepers declare the group and lose their disks, and publishers call kept_by()",
         needs=("declared",),
         excludes=(
-            *("stores", "maps", "adoption", "full_restart"),  # these need publishers' disks
+            *("stores", "maps", "adoption"),  # these need publishers' disks
             "keeper",
             "old_backlog",  # which slows failure detection down
         ),
+    ),
+    "hung_disk": Feature(
+        1.0,
+        "one keeper's disk hangs, for seconds and for longer than message_cache_ttl",
+        needs=("copies",),
     ),
 }
 FEATURES |= DURABLE_FEATURES
@@ -186,7 +191,7 @@ FEATURES |= DURABLE_FEATURES
 FAULTS = (
     *DISRUPTIONS,
     *("dead_letters", "scale_to_zero", "all_crash", "keeper_faults", "expiry"),
-    *("long_outage", "failed_jobs", "adoption", "full_restart", "copies"),
+    *("long_outage", "failed_jobs", "adoption", "full_restart", "copies", "hung_disk"),
     *("policies", "own_policies", "new_readers", "sites", "star", "slow_member"),
 )
 KEEPER_RESTARTS = ("restarts", "drain", "bursts")
@@ -274,6 +279,11 @@ class Plan:
         if "copies" in self:
             return list(KEEPERS)
         return [ARCHIVE] if "keeper" in self else []
+
+    @property
+    def declarer_names(self):
+        """The names of the initial nodes that call `keep_for`."""
+        return list(filter(self.declares, self.publisher_names + self.keeper_names))
 
     def declares(self, name):
         """Whether a node calls `keep_for`."""

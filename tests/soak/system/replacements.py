@@ -104,7 +104,8 @@ class Replacements:
         history.counts["jobs to refill"] += len(self._lacking(name, lost_at))
         await asyncio.sleep(rng.choice((0.1, 2.0, 8.0, 25.0)))
         await deployment.launch(name)
-        self._has_refilled, _ = await asyncio.gather(self._refill(name, lost_at), self._disturb())
+        refill = self.until_refilled(name, lost_at)
+        self._has_refilled, _ = await asyncio.gather(refill, self._disturb())
         history.disk_losses.append(Event("lost disk", [name], lost_at, deployment.now()))
 
     async def until_drained(self, timeout_s):
@@ -131,16 +132,16 @@ class Replacements:
             if keepers := self._deployment.serving(ARCHIVE):
                 await self._faults.relapse(rng.choice(keepers), [rng.choice(outages)])
 
-    async def _refill(self, name, lost_at):
-        """Return whether a keeper has got back its jobs."""
+    async def until_refilled(self, name, lost_at, timeout_s=REFILL_TIMEOUT_S):
+        """Return whether a keeper has got the open jobs that were published until `lost_at`."""
         deployment = self._deployment
         started_at = deployment.now()
         while lacking := self._lacking(name, lost_at):
             waited_s = deployment.now() - started_at
             if waited_s > FULL_TIMEOUT_S and self._is_full(name):
-                deployment.log(f"{name} is too full to refill, so no other disk is lost")
+                deployment.log(f"{name} is too full to refill")
                 return False
-            if waited_s > REFILL_TIMEOUT_S:
+            if waited_s > timeout_s:
                 text = f"{name} lacks {len(lacking)} jobs, such as {lacking[0]}"
                 self._history.violations.append(("keepers refill", text))
                 return False

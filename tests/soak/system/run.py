@@ -17,6 +17,7 @@ from tests.soak.system.deployment import Deployment
 from tests.soak.system.failed_jobs import Operator
 from tests.soak.system.faults import Faults
 from tests.soak.system.history import GROUP, REJOIN_S, WITNESS, History
+from tests.soak.system.hung_disks import HungDisks
 from tests.soak.system.maps import maps_of
 from tests.soak.system.overload import Overload
 from tests.soak.system.plan import SLOW_BYSTANDER, Plan
@@ -70,6 +71,9 @@ class System:
         self.operator = Operator(self.deployment)
         self.replacements = Replacements(
             self.deployment, self.workload, self.faults, self.blackouts
+        )
+        self.hung_disks = HungDisks(
+            self.deployment, self.workload, self.blackouts, self.replacements
         )
         self._renewing = None
 
@@ -132,7 +136,9 @@ class System:
         deployment = self.deployment
         await ClusterRestarts(deployment, self.workload, self.blackouts).inject()
         deadline = self.history.blackouts[-1].ended_at + OBSERVATION_S
-        await self._until_handled([finished.check_pending])
+        await self._until_handled([finished.check_pending, copies.check_confirmed])
+        if "copies" in self.plan:
+            await self.replacements.until_drained(PATIENCE_S)
         nodes = deployment.nodes
         while deployment.now() < deadline and any(each.health().reasons for each in nodes.values()):
             await asyncio.sleep(5.0)
@@ -175,7 +181,9 @@ async def random_script(system):
     overload = system.overload.start()
     async with system.workload.traffic():
         if "copies" in plan:
-            parts = (system.faults, system.blackouts, system.replacements)
+            parts = [system.faults, system.blackouts, system.replacements]
+            if "hung_disk" in plan:
+                parts.append(system.hung_disks)
             await asyncio.gather(*(each.inject() for each in parts))
             await system.replacements.replace_everything()
         elif "durable" in plan:
@@ -185,6 +193,8 @@ async def random_script(system):
     for task in background:
         task.cancel()
     await asyncio.gather(*overload)
+    if "hung_disk" in plan:
+        await system.hung_disks.outlast_caches()
     for fault in network_faults:
         fault.heal()
     if "scale_to_zero" in plan:

@@ -509,3 +509,15 @@ async def every_disk_is_lost(system):
     system.operator.resolved_share = 0.0
     await system.workload.burst(system.deployment.process("api-1"), 2, is_buggy=True)
     await system.replacements.replace_everything()
+
+
+@scenario("hung_disk expiry", **SMALL_SHOP)
+async def one_disk_hangs(system):
+    """While no replica runs, a keeper's disk hangs for longer than peers retain the jobs."""
+    await system.hung_disks.outlast_caches(has_replicas=False)
+
+
+@scenario("copies full_restart", **SMALL_SHOP)
+async def everything_restarts_with_keepers(system):
+    """All nodes stop gracefully with finished and confirmed jobs, and start in random order."""
+    await system.workload.burst(system.deployment.process("api-1"), 10)

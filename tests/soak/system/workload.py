@@ -191,7 +191,9 @@ class Workload:
         disks = [*deployment.stores.values(), *deployment.lost_stores]
         for sent in batch:
             was_held = outcome == "ok" and copies.is_kept(history, sent, disks)
-            history.kept_by[sent] = Confirmation(sent, timeout_s, outcome, was_held, error=text)
+            history.kept_by[sent] = Confirmation(
+                sent, timeout_s, outcome, was_held, error=text, ended_at=self._now()
+            )
 
     async def _confirm(self, sent, receipt):
         timeout_s = self._receipt_rng.choice((2.0, 10.0, 10.0))
