@@ -1041,11 +1041,16 @@ def adoption_left_two_copies(history, listing, resolution):
 
 @excuses("listed again")
 def resolution_had_not_spread(history, listing, resolution):
-    """The keepers had yet to compare, or the one that resolved the job lost its disk first."""
+    """The keepers had yet to compare, or the one that resolved the job lost its disk first.
+
+    A keeper lists a retried job until the retry is on its disk.
+    Manual: failure-modes.md#jobs-that-repeat.
+    """
     if "copies" not in history.plan:
         return
     name = resolution.process.name
-    compared_at = keepers.compared_at(history, resolution.ended_at)
+    writers = [listing.process.name] if resolution.is_retry else []
+    compared_at = keepers.compared_at(history, resolution.ended_at, writers)
     if listing.process.name != name and listing.at < compared_at:
         yield Event("transit", [name], resolution.ended_at, compared_at)
     for loss in history.disk_losses:

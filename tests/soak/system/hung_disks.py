@@ -11,10 +11,10 @@ from tests.soak.system.plan import ARCHIVE
 
 POLL_INTERVAL_S = 0.25
 SHORT_HANGS_S = (2.0, 8.0, 20.0)
-# A keeper writes each job twice, so these exceed the 8 MiB at which it stops receiving.
-JOB_COUNT = 90
+# A keeper writes each job twice. It has stopped receiving after about 100 of these.
+JOB_COUNT = 120
 JOB_BYTES = 60_000
-JOB_INTERVAL_S = 0.2
+JOB_INTERVAL_S = 0.15
 TRICKLE_INTERVAL_S = 5.0
 # A long hang lasts this much beyond the time at which those jobs leave the caches.
 MARGIN_S = 10.0
@@ -40,9 +40,7 @@ class HungDisks:
         rng = self._rng
         await asyncio.sleep(rng.uniform(1.0, 15.0))
         if keepers := self._deployment.running(ARCHIVE):
-            process = rng.choice(keepers)
-            await self._hang(process, rng.choice(SHORT_HANGS_S))
-            await self._replacements.until_refilled(process.name, self._deployment.now())
+            await self._hang(rng.choice(keepers), rng.choice(SHORT_HANGS_S))
 
     async def outlast_caches(self, *, has_replicas=None):
         """Hang a disk until the jobs that its keeper lacks have left the caches."""

@@ -84,6 +84,11 @@ def downtimes_of(history, name):
             yield stopped_at, new.ready_at if new else inf
 
 
+def hangs_of(history, name):
+    """Return the periods in which a keeper's disk hung."""
+    return [(each.began_at, each.ended_at) for each in history.disk_hangs if name in each.names]
+
+
 def _own_absences(history, name):
     yield from downtimes_of(history, name)
     yield from partitions_of(history, name)
@@ -119,9 +124,13 @@ def handed_over_at(history, name, since, duration_s=RECOVERY_S):
     return since + duration_s
 
 
-def compared_at(history, since):
-    """Return when all three keepers have first been together for `COMPARISON_S`, after `since`."""
+def compared_at(history, since, writers=()):
+    """Return when all three keepers have first been together for `COMPARISON_S`, after `since`.
+
+    The keepers in `writers` have a job to store, so their disks must also work.
+    """
     absences = [each for name in KEEPERS for each in absences_of(history, name)]
+    absences += [each for name in writers for each in hangs_of(history, name)]
     for began_at, ended_at in sorted(absences):
         if began_at < since + COMPARISON_S:
             since = max(since, ended_at)
@@ -130,10 +139,9 @@ def compared_at(history, since):
 
 def obstacles_to_confirming(history, name):
     """Return the periods in which a keeper was down, was cut off or could not write."""
-    periods = list(downtimes_of(history, name))
-    faults = events.partitions_of(history, history.processes_of(name))
-    faults += [each for each in history.disk_hangs if name in each.names]
-    return periods + [(each.began_at, each.ended_at) for each in faults]
+    partitions = events.partitions_of(history, history.processes_of(name))
+    cut_off = [(each.began_at, each.ended_at) for each in partitions]
+    return [*downtimes_of(history, name), *cut_off, *hangs_of(history, name)]
 
 
 def lapse_of(history, name, sent, since):
