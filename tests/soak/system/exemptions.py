@@ -867,16 +867,27 @@ def keeper_was_late(history, done, overtaker):
 
 
 def _is_slow_to_offer(history, sent, overtaker):
-    """Whether a keeper can have needed longer than replicas hold up other publishers for it."""
+    """Whether a keeper can have needed longer than replicas hold up other publishers for it.
+
+    Manual: failure-modes.md#durable-groups.
+    """
     if sent.publisher.name == overtaker.sent.publisher.name:
         return False
     since = overtaker.process.started_at
+    backlog = [
+        each
+        for each in history.sent
+        if each.began_at <= since
+        and any(since < call.started_at for call in history.calls_of(GROUP, each))
+    ]
+    # A named keeper offers the jobs of one publisher after those of another.
+    if "copies" in history.plan and sum(each.size for each in backlog) >= LARGE_BYTES[-1]:
+        return True
     return any(
         (each.size >= LARGE_BYTES[0] or "bandwidth" in history.plan)
         and each.publisher.name == sent.publisher.name
-        and each.began_at <= min(sent.began_at, since)
-        and any(since < call.started_at for call in history.calls_of(GROUP, each))
-        for each in history.sent
+        and each.began_at <= sent.began_at
+        for each in backlog
     )
 
 

@@ -53,9 +53,12 @@ class HungDisks:
         duration_s = JOB_COUNT * JOB_INTERVAL_S + self._plan.cache_ttl_s + MARGIN_S
         hang = deployment.spawn(self._hang(process, duration_s))
         await self._publish_until(hang)
-        await self._replacements.until_refilled(process.name, deployment.now(), CATCH_UP_S)
+        recovered_at = deployment.now()
+        await self._replacements.until_refilled(process.name, recovered_at, CATCH_UP_S)
         if blackout is not None:
             await self._blackouts.end(blackout)
+        # The keeper can still lack other messages, so the fault is not over before then.
+        await asyncio.sleep(recovered_at + CATCH_UP_S - deployment.now())
 
     async def _publish_until(self, hang):
         publisher = self._rng.choice(self._deployment.running("api"))
