@@ -92,6 +92,7 @@ def check_hung_disks(history):
         is_blocked = first + MAX_BLOCKED_S < last < inf and sent.size < LARGE_BYTES[0]
         if is_blocked and not any(each.overlaps(first - CALM_S, last) for each in faults):
             for hang in history.disk_hangs:
-                if hang.overlaps(first, last - MAX_BLOCKED_S):
+                is_own = sent.publisher.name in hang.names
+                if not is_own and hang.overlaps(first, last - MAX_BLOCKED_S):
                     text = f"{sent} was accepted only at {last:.3f}, during the {hang}"
                     yield Finding("a hung disk blocks no publisher", text)

@@ -39,6 +39,11 @@ def slowdowns_of(history, processes):
     return [each for each in history.slowdowns if each.names & names]
 
 
+def hangs_of(history, processes):
+    names = {process.name for process in processes}
+    return [each for each in history.disk_hangs if each.names & names]
+
+
 def is_separated(history, one, other, at):
     """Whether a partition or a pause was between two nodes at this time."""
     return any(
@@ -56,7 +61,7 @@ def downtimes_of(history, processes):
 
 def outages_of(history, publisher, receivers, *, with_slowdowns):
     """Return the periods in which a publisher's messages could not reach a node or the group."""
-    outages = partitions_of(history, [publisher, *receivers])
+    outages = partitions_of(history, [publisher, *receivers]) + hangs_of(history, receivers)
     if len({each.name for each in receivers}) == 1:
         outages += downtimes_of(history, receivers)
     if with_slowdowns:

@@ -869,7 +869,7 @@ def keeper_was_late(history, done, overtaker):
 def _is_slow_to_offer(history, sent, overtaker):
     """Whether a keeper can have needed longer than replicas hold up other publishers for it.
 
-    Manual: failure-modes.md#durable-groups.
+    Manual: failure-modes.md#durable-and-declared-groups.
     """
     if sent.publisher.name == overtaker.sent.publisher.name:
         return False
@@ -943,6 +943,12 @@ def recovering_from_fault(history, processes, sent=None):
             default=fault.ended_at,
         )
         yield attrs.evolve(fault, ended_at=healed_at + RECOVERY_S)
+
+
+@excuses("blocked")
+def own_disk_hung(history, processes):
+    """A keeper accepts the retry of a failed job only once that is on its disk."""
+    yield from events.hangs_of(history, processes)
 
 
 @excuses("wait", "stream blocked")

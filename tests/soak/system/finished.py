@@ -48,8 +48,10 @@ def check_alarms(history):
             if at < history.restarts_began_at:
                 continue
             is_about_jobs = reason.startswith(losses.JOB_PREFIXES)
-            if is_about_jobs and "copies" in history.plan and process.name not in KEEPERS:
-                continue  # losses.py knows which jobs were confirmed, and when keepers were running
+            # With "copies", unconfirmed jobs can be lost. Keepers report those as gaps, and the
+            # other nodes as jobs. losses.py checks each such report.
+            if "copies" in history.plan and is_about_jobs != (process.name in KEEPERS):
+                continue
             if is_about_jobs or not process.has_other_consumers:
                 text = f"{process.name} reports {count} {reason} at {at:.3f}"
                 is_copy = (process.name, reason) == (ARCHIVE, "kept_expired")

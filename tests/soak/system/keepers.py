@@ -86,7 +86,8 @@ def downtimes_of(history, name):
 
 def hangs_of(history, name):
     """Return the periods in which a keeper's disk hung."""
-    return [(each.began_at, each.ended_at) for each in history.disk_hangs if name in each.names]
+    hangs = events.hangs_of(history, history.processes_of(name))
+    return [(each.began_at, each.ended_at) for each in hangs]
 
 
 def _own_absences(history, name):
