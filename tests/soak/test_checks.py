@@ -1363,3 +1363,161 @@ def test_confirmed_job_raises_an_alarm_only_if_all_keepers_are_away(copies, alar
     else:
         copies["api-1" if alarm == "kept_expired" else "worker#1"].losses.append((30.0, alarm, 1))
     assert len(copies.violated) == (count < 3)
+
+
+def hang(story, name, began_at, ended_at):
+    story.history.disk_hangs.append(Event("hung disk", [name], began_at, ended_at))
+
+
+def fail_to_confirm(story, at=20.0, **fields):
+    """Add a job that runs, although `kept_by` fails. By default, that takes the whole 10 s."""
+    sent = confirm(story, story.publish(at), "NotCovered")
+    story.history.kept_by[sent] = attrs.evolve(story.history.kept_by[sent], **fields)
+    story.call("worker#1", sent, at + 1.0)
+
+
+@pytest.mark.parametrize("fault", [hang, Story.partition])
+@pytest.mark.parametrize(
+    ("periods", "is_excused"),
+    [
+        ([(19.0, 40.0)], False),
+        ([(19.0, 40.0), (19.0, 40.0)], True),
+        ([(19.0, 40.0), (19.0, 22.0)], True),
+        ([(19.0, 40.0), (18.0, 19.0)], False),
+        ([(19.0, 40.0), (26.0, 40.0)], False),
+    ],
+)
+def test_kept_by_may_fail_only_if_two_keepers_had_no_time(copies, fault, periods, is_excused):
+    fail_to_confirm(copies)
+    for name, period in zip(KEEPERS, periods, strict=False):
+        fault(copies, name, *period)
+    assert copies.violated == ([] if is_excused else ["kept_by succeeds"])
+
+
+@pytest.mark.parametrize("name", ["api-1", "worker#1"])
+def test_kept_by_needs_a_path_to_the_keepers_but_none_to_a_replica(copies, name):
+    fail_to_confirm(copies)
+    copies.partition(name, 19.0, 40.0)
+    assert copies.violated == ([] if name == "api-1" else ["kept_by succeeds"])
+
+
+@pytest.mark.parametrize(
+    ("ended_at", "crashed_at", "is_excused"),
+    [(20.1, 20.1, True), (20.1, 25.0, False), (29.0, 29.0, False)],
+)
+def test_end_of_a_publisher_excuses_only_a_call_that_it_has_cut_short(
+    copies, ended_at, crashed_at, is_excused
+):
+    fail_to_confirm(copies, ended_at=ended_at)
+    copies.end("api-1", crashed_at, is_graceful=False)
+    assert copies.violated == ([] if is_excused else ["kept_by succeeds"])
+
+
+@pytest.mark.parametrize(
+    ("full_count", "is_last_hung", "is_excused"),
+    [(1, False, False), (1, True, True), (2, False, True)],
+)
+def test_one_full_keeper_does_not_excuse_kept_by(full_count, is_last_hung, is_excused):
+    story = Story("groups durable declared copies full_outbox", "worker#1", *KEEPERS)
+    error = "; ".join(f"{name}: its outbox is full" for name in KEEPERS[:full_count])
+    fail_to_confirm(story, error=error, ended_at=20.1)
+    if is_last_hung:
+        hang(story, KEEPERS[-1], 10.0, 40.0)
+    assert story.violated == ([] if is_excused else ["kept_by succeeds"])
+
+
+@pytest.mark.parametrize(
+    ("publisher", "blocked_s", "is_keeper_down", "is_violation"),
+    [
+        ("api-1", 20.0, False, True),
+        ("api-1", 5.0, False, False),
+        ("api-1", 20.0, True, False),
+        (KEEPERS[0], 90.0, False, False),
+    ],
+)
+def test_one_hung_disk_blocks_only_its_own_keeper(
+    copies, publisher, blocked_s, is_keeper_down, is_violation
+):
+    hang(copies, KEEPERS[0], 10.0, 110.0)
+    sent = copies.publish(20.0, publisher)
+    sent.accepted_at += blocked_s
+    copies.call("worker#1", sent, sent.accepted_at)
+    if is_keeper_down:
+        copies.end(KEEPERS[1], 15.0, is_graceful=True, back_at=50.0)
+    assert copies.violated == (["a hung disk blocks no publisher"] if is_violation else [])
+
+
+@pytest.mark.parametrize(
+    ("hung", "is_retry", "at", "is_excused"),
+    [
+        (KEEPERS[1], True, 60.0, True),
+        (KEEPERS[1], True, 120.0, False),
+        (KEEPERS[1], False, 60.0, False),
+        (KEEPERS[2], True, 60.0, False),
+    ],
+)
+def test_hung_keeper_lists_a_retried_job_until_it_can_store_the_retry(
+    copies, hung, is_retry, at, is_excused
+):
+    sent = confirm(copies, copies.publish(1.0, is_buggy=True))
+    copies.call("worker#1", sent, 1.0, "failed")
+    copies.history.resolutions.append(Resolution(sent, copies[KEEPERS[0]], 5.0, 5.0, is_retry))
+    copies.history.listings.append(Listing(copies[KEEPERS[1]], at, [sent]))
+    hang(copies, hung, 4.0, 100.0)
+    assert ("resolved jobs are not listed" not in copies.violated) == is_excused
+
+
+@pytest.mark.parametrize(("ended_at", "is_excused"), [(200.0, False), (400.0, True)])
+def test_hung_keeper_misses_only_a_message_that_expires_meanwhile(ended_at, is_excused):
+    story = Story("groups durable declared copies", "worker#1", *KEEPERS)
+    story.call("worker#1", confirm(story, story.publish(100.0)), 101.0)
+    hang(story, KEEPERS[0], 90.0, ended_at)
+    story[KEEPERS[0]].losses.append((ended_at + 30.0, "tree_ids_missed", 1))
+    assert story.violated == ([] if is_excused else ["reports are true"])
+
+
+@pytest.mark.parametrize("size", [20, LARGE_BYTES[-1]])
+def test_only_a_large_backlog_on_the_keepers_excuses_the_order_of_publishers(size):
+    story = Story("groups keys durable declared copies", "worker#1", "worker#2", *KEEPERS)
+    story.black_out(5.0, 30.0)
+    earlier = confirm(story, story.publish(10.0))
+    story.call("worker#2", confirm(story, story.publish(12.0, "api-2", size=size)), 36.0)
+    story.call("worker#2", earlier, 38.0)
+    assert story.violated == (["key order"] if size == 20 else [])
+
+
+@pytest.fixture
+def restarted_with_copies():
+    """A confirmed job is handled, and then the replica is down from 10 s to 20 s."""
+    story = Story("groups durable declared copies", "worker#1", "worker#2", *KEEPERS)
+    story.call("worker#1", confirm(story, story.publish(1.0)), 2.0)
+    story.history.cluster_restarts.append(ClusterRestart(9.0, 11.0, list(story.history.sent)))
+    story.black_out(10.0, 20.0)
+    assert not violated_by_restart(story)
+    return story
+
+
+def test_job_that_the_keepers_recorded_as_finished_must_not_run_before_they_return(
+    restarted_with_copies,
+):
+    story = restarted_with_copies
+    for name in KEEPERS:
+        story.end(name, 10.0, is_graceful=True, back_at=40.0)
+    story.call("worker#2", story.history.sent[0], 21.0)
+    assert "finished jobs stay finished" in violated_by_restart(story)
+
+
+@pytest.mark.parametrize("outcome", ["ok", "NodeClosed"])
+def test_only_an_unconfirmed_job_may_be_lost_in_a_cluster_restart(restarted_with_copies, outcome):
+    story = restarted_with_copies
+    confirm(story, story.publish(9.5), outcome)
+    story.end("api-1", 9.6, is_graceful=True)
+    assert violated_by_restart(story) == ({"confirmed jobs are kept"} if outcome == "ok" else set())
+
+
+@pytest.mark.parametrize("name", ["worker#1", KEEPERS[0]])
+def test_confirmed_job_must_not_be_reported_in_a_cluster_restart(restarted_with_copies, name):
+    story = restarted_with_copies
+    story.call("worker#2", confirm(story, story.publish(9.5)), 21.0)
+    story[name].losses.append((10.5, "group_dropped_abandoned", 1))
+    assert "reports are true" in violated_by_restart(story)

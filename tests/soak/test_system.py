@@ -55,6 +55,7 @@ pytestmark = pytest.mark.slow
 MAX_EXAMPLES = 3
 # These have tests of their own, and would make the other seeds slower.
 OVERLOAD = ("slow_member", "bursts")
+CLUSTER_RESTARTS = ("everything_restarts", "everything_restarts_with_keepers")
 
 
 def run_scenario(name, seed=0):
@@ -68,7 +69,7 @@ def assert_passed(outcome):
 
 
 @pytest.mark.parametrize("seed", sweep(range(3), ci=[0]))
-@pytest.mark.parametrize("name", [name for name in SCENARIOS if name != "everything_restarts"])
+@pytest.mark.parametrize("name", [name for name in SCENARIOS if name not in CLUSTER_RESTARTS])
 def test_scenario_keeps_every_invariant(name, seed):
     outcome = run_scenario(name, seed)
     assert_passed(outcome)
@@ -85,13 +86,17 @@ def test_scenario_keeps_every_invariant(name, seed):
         assert outcome.counts["disks lost"] == 3
         assert outcome.counts["jobs to refill"] > 0
         assert outcome.counts["listed as failed"] > 0
+    elif name == "one_disk_hangs":
+        assert outcome.counts["hung disks"] == 1
+        assert not outcome.counts["kept_by NotCovered"]
     elif name == "partition":
         assert outcome.counts["repeated"] < outcome.counts["messages"] / 5
 
 
 @pytest.mark.parametrize("seed", sweep([1, 0, 5, 7], ci=[1]))
-def test_cluster_restart_repeats_no_finished_job_and_reports_nothing(seed):
-    outcome = run_scenario("everything_restarts", seed)
+@pytest.mark.parametrize("name", CLUSTER_RESTARTS)
+def test_cluster_restart_repeats_no_finished_job_and_reports_nothing(name, seed):
+    outcome = run_scenario(name, seed)
     assert_passed(outcome)
     assert outcome.counts["finished at a cluster restart"]
     assert outcome.counts["pending at a cluster restart"]
@@ -217,9 +222,15 @@ def test_paused_process_runs_no_code():
     assert_passed(run(Plan(0, {"pauses"}, replicas=0), script))
 
 
-def test_default_seeds_select_every_feature_but_copies_several_times():
+def test_default_seeds_select_every_feature_but_those_of_copies_several_times():
     plans = [make_plan(seed) for seed in range(DEFAULT_SEEDS)]
-    assert [name for name in FEATURES if sum(name in plan for plan in plans) < 4] == ["copies"]
+    rare = [name for name in FEATURES if sum(name in plan for plan in plans) < 4]
+    assert rare == ["copies", "hung_disk"]
+
+
+def test_seed_with_copies_hangs_a_disk_and_restarts_the_cluster():
+    plans = [make_plan(seed, ["copies"], ["sites", "many_nodes"]) for seed in range(20)]
+    assert all("hung_disk" in plan and "full_restart" in plan for plan in plans)
 
 
 def test_features_can_be_forced_and_left_out():
@@ -407,6 +418,13 @@ def test_confirmed_job_that_is_lost_with_the_last_disk_is_noticed(monkeypatch, i
 def test_keeper_that_does_not_refill_is_noticed(monkeypatch, impatient):
     monkeypatch.setattr(Comparisons, "_fetch", never_fetch)
     assert "keepers refill" in run_scenario("every_disk_is_lost").invariants
+
+
+@pytest.mark.soak
+def test_keeper_that_does_not_catch_up_after_a_hang_is_noticed(monkeypatch, impatient):
+    monkeypatch.setattr(Comparisons, "_fetch", never_fetch)
+    monkeypatch.setattr(Plan, "store_retention_s", 20.0)  # or the other stores supply the jobs
+    assert "keepers refill" in run_scenario("one_disk_hangs").invariants
 
 
 @pytest.mark.soak
