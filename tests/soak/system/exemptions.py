@@ -530,7 +530,9 @@ def started_before_a_store(history, process, sent, at):
         each.name: each for each in reversed(history.processes) if stopped_at < each.started_at
     }
     for name, each in first_processes.items() if sent.began_at < stopped_at else ():
-        if history.plan.has_store(name) and process.started_at < each.ready_at < at:
+        # A store can supply messages before its node is ready.
+        is_later = process.started_at < each.ready_at and each.started_at < at
+        if history.plan.has_store(name) and is_later:
             yield Event("late store", [name], process.started_at, each.ready_at)
 
 

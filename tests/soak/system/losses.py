@@ -116,7 +116,7 @@ def reportable(history, process, at, reason, counted):
             use = first_use("resent", history, process, sent, reason)
         else:
             use = _use_for_gap(history, receivers, sent)
-        if reason in ("order_gaps", "sealed_unreadable", "tree_ids_missed"):
+        if reason in ("order_gaps", "order_late", "sealed_unreadable", "tree_ids_missed"):
             use = use or first_use("old message", history, process, sent, at)
         if reason == "tree_ids_missed":
             use = use or first_use("open gap", history, process, sent, at)
