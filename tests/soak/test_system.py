@@ -93,7 +93,8 @@ def test_scenario_keeps_every_invariant(name, seed):
         assert outcome.counts["repeated"] < outcome.counts["messages"] / 5
 
 
-@pytest.mark.parametrize("seed", sweep([1, 0, 5, 7], ci=[1]))
+# With these seeds, both scenarios leave jobs pending.
+@pytest.mark.parametrize("seed", sweep([1, 2, 5], ci=[1]))
 @pytest.mark.parametrize("name", CLUSTER_RESTARTS)
 def test_cluster_restart_repeats_no_finished_job_and_reports_nothing(name, seed):
     outcome = run_scenario(name, seed)
