@@ -18,7 +18,9 @@ def restart_everything(story, **back_at):
         story.processes[name] = story.end(name, 10.0, is_graceful=True, back_at=at)
 
 
-@pytest.mark.parametrize("report", ["Gap", "order_gaps", "order_late", "sealed_unreadable", "tree_ids_missed"])
+@pytest.mark.parametrize(
+    "report", ["Gap", "order_gaps", "order_late", "sealed_unreadable", "tree_ids_missed"]
+)
 @pytest.mark.parametrize(
     ("features", "store_back_at", "published_at", "is_excused"),
     [
