@@ -81,11 +81,14 @@ def stranded_job(history, sample):
             is_keeper = name in KEEPERS and sent in history.kept_by and history.is_confirmed(sent)
         else:
             is_keeper = sent.publisher.name == name
+        # A keeper has a job only once it is on its disk.
+        hangs = events.hangs_of(history, [sample.process])
+        held_at = max([sent.accepted_at, *(at.ended_at for at in hangs if at.began_at < sample.at)])
         if (
             is_keeper
             and sample.process in keepers.processes_of(history, name, sent)
             and not keepers.adoptions_of(history, name, sent.began_at)
-            and max(gone_at, sent.accepted_at) + 2 * keepers.RECOVERY_S < sample.at
+            and max(gone_at, held_at) + 2 * keepers.RECOVERY_S < sample.at
             and sample.at < sent.began_at + retention_s - SPREAD_S
             and not any(call.started_at < sample.at for call in calls)
         ):
