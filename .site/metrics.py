@@ -171,7 +171,8 @@ Security events can also go to [a separate file](security-log.md).
 | `link.address_changed` | If frequent, check the NAT's UDP timeout. |
 | `identity.conflict` | Give each process its own certificate or [instance \
 name](configuration.md#sharing-a-certificate). A restart without a state directory also causes \
-this if the clock was set back. |
+this if the clock was set back. If the error names a keeper, the process has [reused message \
+IDs](failure-modes.md#reused-message-ids); restart it. |
 | `node.failed`, `join.failed`, `seeds.silent`, `dial.failed`, `member.failed` | See \
 [Troubleshooting](troubleshooting.md). |
 | `undialable`, `member.undialable` | Check `--advertise` and the \
