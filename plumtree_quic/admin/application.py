@@ -73,6 +73,15 @@ class ApplicationRecorder:
                 {"name": name, **self._call_row(("request", name), stats, now)}
                 for name, stats in status.requests().items()
             ],
+            "confirmations": [
+                {
+                    "name": each.name,
+                    "confirmed": each.confirmed,
+                    "unconfirmed": each.unconfirmed,
+                    **self._call_row(("kept_by", each.name), each.calls, now),
+                }
+                for each in status.confirmations()
+            ],
             "subscribers": heapq.nlargest(MAX_ROWS, subscribers, key=_urgency),
             "subscriber_count": len(subscribers),
             "client_dead_letters": status.clients().dead_letters,
@@ -173,6 +182,7 @@ def _calls_of(node: Node) -> _Calls:
     return {
         **{("handler", name): stats for name, stats in status.handlers().items()},
         **{("request", name): stats for name, stats in status.requests().items()},
+        **{("kept_by", each.name): each.calls for each in status.confirmations()},
         **{("subscriber", index): stats for index, (_, stats) in subscribers},
     }
 

@@ -22,6 +22,11 @@ def requests(node: Node) -> LabeledCalls:
     return {(name,): stats for name, stats in ApplicationStatus(node).requests().items()}
 
 
+def confirmations(node: Node) -> LabeledCalls:
+    """Return the `kept_by` calls of the node and its clients, by (group,)."""
+    return {(each.name,): each.calls for each in ApplicationStatus(node).confirmations()}
+
+
 def subscribers(node: Node) -> LabeledCalls:
     """Return the calls of subscribers by (function, group). Topics stay out of the probe port.
 

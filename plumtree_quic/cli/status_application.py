@@ -39,6 +39,7 @@ def application_lines(response: dict[str, Any]) -> Iterator[Text]:
         yield Text(f"keeping messages for group {name}: {counts}")
     yield from _handler_lines("handler", response.get("handlers", ()))
     yield from _handler_lines("requests to", response.get("requests", ()))
+    yield from _handler_lines("kept_by for group", response.get("confirmations", ()))
     for shared in response.get("maps", ()):
         line = _MAP.format(**shared)
         yield Text(line if shared["is_ready"] else f"{line} (not loaded yet)")

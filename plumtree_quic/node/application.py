@@ -1,8 +1,16 @@
 """Snapshots of a node's handlers, subscribers, groups and maps, for status and metrics."""
 
+import time
+
 from plumtree_quic.ids import NodeId
 from plumtree_quic.node.node import Node, lifecycle_of
-from plumtree_quic.observe.application import GroupStats, KeptGroupStats, MapStats, SubscriberStats
+from plumtree_quic.observe.application import (
+    ConfirmationStats,
+    GroupStats,
+    KeptGroupStats,
+    MapStats,
+    SubscriberStats,
+)
 from plumtree_quic.observe.calls import CallStats
 from plumtree_quic.observe.losses import LOSSES
 from plumtree_quic.security.policy import Policy
@@ -55,6 +63,11 @@ class ApplicationStatus:
         """Like `kept_groups`, but thread-safe, and up to a second old."""
         keeper = self._lifecycle.running().groups.discovery.keeper
         return [] if keeper is None else keeper.health.last_stats
+
+    def confirmations(self) -> list[ConfirmationStats]:
+        """Return the `kept_by` calls of the node and its clients, by group. Thread-safe."""
+        monitor = self._lifecycle.running().groups.discovery.confirmation_monitor
+        return [] if monitor is None else monitor.stats(time.monotonic())
 
     def outboxes(self) -> dict[str, str]:
         """See `Siblings.outboxes`. Thread-safe, and a few seconds old."""

@@ -216,6 +216,14 @@ class GroupService:
 
     # --- runtime ----------------------------------------------------------------------------------
 
+    def tick(self, has_member_list: Callable[[], bool]) -> None:
+        """Do the periodic work. Call this every second."""
+        self.discovery.tick()
+        keeper = self.discovery.keeper
+        # Without the member list, a keeper would conclude that it is the only one.
+        if keeper is not None and keeper.comparisons.readiness() and has_member_list():
+            keeper.comparisons.update_readiness()
+
     def on_bundle(self, stored: StoredBundle, delivery: Delivery) -> None:
         """Show the keeper a bundle that is about to be delivered."""
         discovery = self.discovery
@@ -242,13 +250,20 @@ class GroupService:
         """Return why the groups are not ready."""
         return self._groups.readiness()
 
+    def keeper_readiness(self) -> tuple[str, ...]:
+        """Return why a keeper may not have the other keepers' jobs yet. Thread-safe."""
+        keeper = self.discovery.keeper
+        return () if keeper is None else keeper.comparisons.readiness()
+
     def health_issues(self, now: float) -> tuple[CallbackIssue, ...]:
-        """Return the issues of the replicas, the keeper and adoption. Thread-safe."""
+        """Return the issues of the replicas, the keeper, `kept_by` and adoption. Thread-safe."""
+        monitor = self.discovery.confirmation_monitor
         keeper = self.discovery.keeper
         adoption = self.discovery.adoption
         return (
             *self._groups.health_issues(now),
             *(keeper.health.issues() if keeper else ()),
+            *(monitor.issues(now) if monitor else ()),
             *(adoption.issues if adoption else ()),
             *(self._ignored.issues if self._ignored else ()),
         )

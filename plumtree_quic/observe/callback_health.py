@@ -1,6 +1,7 @@
 """Monitors an application callback (an RPC handler or a subscriber) for `Node.health`."""
 
 from collections.abc import Iterable
+from math import inf
 
 import attrs
 
@@ -103,20 +104,30 @@ class CallbackMonitor:
 
 
 def describe_stuck_calls(
-    calls: Iterable[tuple[float, MessageId | None]], now: float, *, has_backlog: bool
+    calls: Iterable[tuple[float, MessageId | None]],
+    now: float,
+    *,
+    has_backlog: bool,
+    timeout_s: float | None = None,
 ) -> str:
     """Return a subscriber's `CallbackIssue.problem`, or "" if none of its calls is stuck.
 
     `calls` has the start time and message (None for `on_gap`) of each attempt in progress.
+    `timeout_s` is the subscriber's, which does not apply to `on_gap`.
     """
     limit_s = STUCK_S if has_backlog else STUCK_WITHOUT_BACKLOG_S
-    stuck = [call for call in calls if now - call[0] > limit_s]
+    timeout_s = timeout_s if timeout_s is not None and timeout_s < inf else 0.0
+    stuck = [
+        (started_at, message_id)
+        for started_at, message_id in calls
+        if now - started_at > max(limit_s, 0.0 if message_id is None else timeout_s)
+    ]
     if not stuck:
         return ""
     started_at, message_id = min(stuck, key=lambda call: call[0])
     subject = "in on_gap" if message_id is None else f"on message {message_id}"
     others = f" (and {len(stuck) - 1} more)" if len(stuck) > 1 else ""
-    return (
-        f"is stuck {subject}{others}, after {now - started_at:.0f} s: add a timeout to whatever "
-        "it is waiting for"
-    )
+    advice = "add a timeout to whatever it is waiting for"
+    if timeout_s and message_id is not None:
+        advice = f"its timeout of {timeout_s:g} s has not ended it, so check what it awaits"
+    return f"is stuck {subject}{others}, after {now - started_at:.0f} s: {advice}"

@@ -5,9 +5,10 @@ Each `read_` function raises WireError if its input is malformed.
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
 from typing import Any
 
-from plumtree_quic.config.patterns import Topic
+from plumtree_quic.config.patterns import Topic, compile_patterns
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
@@ -259,6 +260,19 @@ def read_declarations(data: bytes) -> list[tuple[str, tuple[str, ...], bytes]]:
         )
         for name, replicas, indexes, *_ in read_rows(values.unpack_array(data, 0), limit, 3)
     ]
+
+
+@lru_cache(maxsize=256)
+def declared_topics(declarations: bytes, group: str, replica: NodeId) -> frozenset[int]:
+    """Return the indexes of a bundle's topics that are declared for a replica's identity."""
+    try:
+        rows = read_declarations(declarations)
+    except WireError:
+        return frozenset()  # so its jobs run, and their loss is reported
+    for name, replicas, indexes in rows:
+        if name == group and compile_patterns(replicas, "/").find(replica.identity.path):
+            return frozenset(indexes)
+    return frozenset()
 
 
 def pack_topics(topics: Iterable[str]) -> list[tuple[str, bool]]:

@@ -15,6 +15,7 @@ const FAILURES = {
   error: "raised", invalid: "with invalid payloads", unanswered: "timed out or rejected",
   timeout: "timed out", no_handler: "found no handler", busy: "rejected as busy",
   unreachable: "unreachable", not_allowed: "not allowed", other: "too large or cut off",
+  unconfirmed: "unconfirmed",
 };
 // Characters that are invisible or reorder text, and spaces at either end of a name.
 const INVISIBLE = /(?! )[\p{C}\p{Z}\p{Default_Ignorable_Code_Point}]|^ | $/gu;
@@ -263,6 +264,13 @@ function handlerRow(handler) {
     ...callCells(handler));
 }
 
+function confirmationRow(group) {
+  const totals = `${number(group.confirmed)} confirmed, ${number(group.unconfirmed)} unconfirmed`;
+  return element("tr", {},
+    element("td", {}, userText(group.name), note(`${totals} since startup`)),
+    ...callCells(group));
+}
+
 function subscriberName(subscriber) {
   return SUBSCRIBER_KINDS[subscriber.kind] ||
     userText(subscriber.function.replace(/^.*\.(?=.)/s, ""), subscriber.function);
@@ -353,6 +361,9 @@ function drawApplication() {
     "This node has no RPC handlers. Add one with @node.handler.");
   drawPanel("requests", failingFirst(view.requests).map(handlerRow),
     `From this node and its clients. ${caption}`, "This node has sent no requests.");
+  byId("confirmations").closest("section").hidden = !view.confirmations.length;
+  drawPanel("confirmations", failingFirst(view.confirmations).map(confirmationRow),
+    `Calls of kept_by, from this node and its clients. ${caption}`, "");
   drawPanel("maps", view.maps.map(mapRow), "This node's copies.", "This node has no shared maps.");
   drawPanel("topics", topics.map(topicRow),
     "The last 10 seconds. Unreadable messages are received but not delivered.",

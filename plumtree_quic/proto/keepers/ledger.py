@@ -51,6 +51,8 @@ class Ledger:
         unreported: the expired messages whose report may still be held back by a rate limit. They
             are saved as pending, so that they expire again if the keeper crashes before then.
         confirmed: messages that a named keeper has confirmed, so they cannot be lost here.
+        declared_by_publisher: other publishers' messages that those list if they fail, as their
+            signed bundles declare.
         has_keeper_with_publishers: whether a live named keeper declares the group with
             `publishers`, and this node does not. That keeper reports failed jobs and the lack of
             replicas.
@@ -71,10 +73,13 @@ class Ledger:
     touched: SeqSets[Process] = attrs.field(factory=SeqSets)
     unreported: SeqSets[Process] = attrs.field(factory=SeqSets)
     confirmed: SeqSets[Process] = attrs.field(factory=SeqSets)
+    declared_by_publisher: SeqSets[Process] = attrs.field(factory=SeqSets)
     has_keeper_with_publishers: bool = False
     is_loaded: bool = False
     is_changed: bool = True
     _saved: SavedLedger | None = None
+    # The messages that have finished since `_saved`, until the ledger is loaded.
+    _finished: SeqSets[Process] = attrs.field(factory=SeqSets)
     topics: PatternTree[bool] = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -158,7 +163,8 @@ class Ledger:
         done = self.pending.inside(stream, progress.done)
         dropped = self.pending.inside(stream, progress.dropped)
         if not self.has_keeper_with_publishers:
-            self.lost["dropped"] += size_of(self._undeclared(stream, dropped))
+            unlisted = self.declared_by_publisher.missing(stream, dropped)
+            self.lost["dropped"] += size_of(self._undeclared(stream, unlisted))
         if done:
             self.finish(stream, done, dropped)
         # The rest of the answer can be on topics that only another version has.
@@ -171,6 +177,8 @@ class Ledger:
 
     def finish(self, stream: Process, done: Sequence[Range], dropped: Sequence[Range]) -> None:
         """Note that messages need no further call. `dropped` are among `done`."""
+        if self._saved is not None:
+            self._finished.add(stream, self.done.missing(stream, done))
         self.done.add(stream, done)
         self.dropped.add(stream, dropped)
         self._remove_pending(stream, done)
@@ -178,6 +186,7 @@ class Ledger:
     def _remove_pending(self, stream: Process, ranges: Sequence[Range]) -> None:
         self.is_changed |= bool(ranges)
         self.pending.remove(stream, ranges)
+        self.declared_by_publisher.remove(stream, ranges)
         self.touched.add(stream, ranges)
 
     def _undeclared(self, stream: Process, ranges: Sequence[Range]) -> Sequence[Range]:
@@ -347,11 +356,12 @@ class Ledger:
             # The listed ones are still pending, so a sweep finds those that have expired.
             listed_count = sum(size_of(ranges) for _, ranges in saved.pending)
             found_count = sum(
-                size_of(each.ranges())
-                for (_, epoch), each in self.pending.items()
+                each.size
+                for (_, epoch), each in (*self.pending.items(), *self._finished.items())
                 if epoch != local_epoch
             )
             self.lost["expired"] += max(0, listed_count + saved.unlisted_count - found_count)
+        self._finished.clear()
         if saved.local_replica is not None:
             self.on_crash(saved.local_replica, ())
 

@@ -18,6 +18,7 @@ from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.copies import MAX_PAGE_RANGES, MAX_PAGE_ROWS, RecordPage, RecordRow
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.proto.groups.sets import SeqSets, size_of
+from plumtree_quic.proto.keepers.first_copy import FirstCopy
 
 if TYPE_CHECKING:
     from plumtree_quic.proto.keepers.declared import DeclaredGroup
@@ -126,6 +127,7 @@ class Peer:
             for stream, seqs in (lacked or {}).items():
                 self.overdue.add(stream, lacking.inside(stream, seqs.ranges()))
         self._lacked = lacking
+        declared.peers.first_copy.on_compared(self.node_id, lacking)
 
 
 @attrs.define(eq=False, repr=False)
@@ -143,6 +145,7 @@ class Peers:
     live: dict[Process, Peer] = attrs.field(factory=dict)
     missing: list[NodeId] = attrs.field(factory=list)
     uncopied_count: int = 0
+    first_copy: FirstCopy = attrs.field(factory=FirstCopy)
     _behind_since: dict[NodeId, float] = attrs.field(factory=dict)
     _compared_from: float = -inf
     _compared_at: float = -inf
