@@ -263,6 +263,14 @@ groups:
           description: >-
             Fix the cause, then run `plumtree-quic failed {{ $labels.group }} --retry --all` on
             {{ if $labels.instance }}that node{{ else }}one keeper only{{ end }}.
+      # The node has already waited for 30 s of unconfirmed calls.
+      - alert: PlumtreeJobsUnconfirmed
+        expr: plumtree_kept_by_failing == 1
+        labels: {severity: critical}
+        annotations:
+          runbook: docs/monitoring.md#plumtreejobsunconfirmed
+          summary: "The keepers are not confirming the jobs of {{ $labels.instance }} for group {{ $labels.group }}"
+          description: "`plumtree-quic status` on that publisher gives each keeper's reason."
       - alert: PlumtreeJobsRefused
         expr: plumtree:jobs_refused:increase5m > 0
         labels: {severity: warning}

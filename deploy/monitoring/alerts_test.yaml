@@ -346,6 +346,31 @@ tests:
         alertname: PlumtreeJobsRefused
         exp_alerts: []
 
+  - name: unconfirmed jobs fire as long as their publisher is degraded, but a few failed calls do not
+    interval: 1m
+    input_series:
+      - series: 'plumtree_kept_by_failing{job="c", instance="web1", group="billing"}'
+        values: "0 1 1 0"
+      - series: 'plumtree_kept_by_failing{job="c", instance="web2", group="billing"}'
+        values: "0x3"
+      - series: 'plumtree_kept_by_unconfirmed_total{job="c", instance="web2", group="billing"}'
+        values: "0 50 50 51"
+    alert_rule_test:
+      - eval_time: 0m
+        alertname: PlumtreeJobsUnconfirmed
+        exp_alerts: []
+      - eval_time: 1m
+        alertname: PlumtreeJobsUnconfirmed
+        exp_alerts:
+          - exp_labels: {severity: critical, job: c, instance: web1, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreejobsunconfirmed
+              summary: "The keepers are not confirming the jobs of web1 for group billing"
+              description: "`plumtree-quic status` on that publisher gives each keeper's reason."
+      - eval_time: 3m
+        alertname: PlumtreeJobsUnconfirmed
+        exp_alerts: []
+
   - name: a missing keeper fires once for its group, until it is replaced
     interval: 1m
     input_series:

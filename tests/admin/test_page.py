@@ -391,6 +391,11 @@ async def test_page_leads_with_the_problems_of_the_application(pki, tmp_path, sc
         assert await texts(tab, "#requests bdi") == ["stock"]
         assert await texts(tab, "#maps bdi") == ["flags"]
         assert await tab.value("byId('subscribers').getBoundingClientRect().bottom") < 900
+        await shop.miss_a_confirmation()
+        await tab.wait_for("!byId('confirmations').closest('section').hidden")
+        name, *_, unconfirmed = await texts(tab, "#confirmations td")
+        assert (name, unconfirmed) == ("payments0 confirmed, 1 unconfirmed since startup", "1")
+        await tab.screenshot(screenshots / "page-1280-confirmations.png")
         assert tab.problems == []
 
 

@@ -1,6 +1,7 @@
 """Health, `status` and the live page name a stuck call for as long as it runs."""
 
 import asyncio
+import contextlib
 import threading
 
 import pytest
@@ -42,6 +43,30 @@ async def test_health_names_a_stuck_call_until_it_ends(options, has_backlog):
         reply.set()
         await asyncio.sleep(0.1)
         assert node.health().reasons == ()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [{}, {"group": "g"}], ids=str)
+@virtual
+async def test_call_is_stuck_only_once_it_has_outlasted_its_timeout(options):
+    async def bill(message):
+        while not reply.is_set():
+            with contextlib.suppress(asyncio.CancelledError):
+                await reply.wait()
+
+    reply = asyncio.Event()
+    async with cluster(2) as net:
+        web, node = net
+        node.subscriber("charges", bill, timeout=120, **options)
+        await net.converged()
+        await web.broadcast_many([b""] * 2, "charges")
+        await asyncio.sleep(119.0)
+        before = node.health().reasons
+        await asyncio.sleep(2.0)
+        after = node.health().reasons
+        reply.set()
+    assert before == ()
+    assert "after 121 s: its timeout of 120 s has not ended it" in after[0]
 
 
 @pytest.mark.parametrize("options", OPTIONS, ids=str)

@@ -60,6 +60,12 @@ async def test_keepers_confirm_a_job_or_say_why_not(pki, node, publisher):
             await receipt.kept_by(KEEPERS, group="other", copies=1, timeout=WAIT_S)
         assert sorted(caught.value.missing) == [each.id for each in keepers]
         assert all(each.id.rpartition("/")[2] in str(caught.value) for each in keepers)
+        counts = {
+            each.name: (each.confirmed, each.unconfirmed)
+            for each in ApplicationStatus(node).confirmations()
+        }
+        assert counts["g"][0] == 2
+        assert counts["other"] == (0, 1)
 
 
 async def test_invalid_arguments_are_rejected(publisher):

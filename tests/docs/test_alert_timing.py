@@ -10,6 +10,7 @@ import subprocess
 import pytest
 import yaml
 
+from plumtree_quic.observe.confirmations import FAILING_S, OVERDUE_S
 from tests.rigs.marks import needs_prometheus
 from tests.rigs.pages import ROOT
 
@@ -48,6 +49,17 @@ def check(tmp_path):
         subprocess.run(["promtool", "test", "rules", tmp_path / "test.yaml"], check=True)
 
     return check
+
+
+# --- unconfirmed jobs -----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("outage_at_s", [0, 15, 30, 45])
+def test_unconfirmed_jobs_fire_within_two_minutes(check, outage_at_s):
+    """The worst case: the state arises just after a scrape."""
+    healthy_count = int(outage_at_s + FAILING_S + OVERDUE_S + 1) // 15 + 1
+    series = {'plumtree_kept_by_failing{job="c", instance="web"}': f"0x{healthy_count - 1} 1x20"}
+    check("PlumtreeJobsUnconfirmed", series, {0: False, (outage_at_s + 120) // 60: True})
 
 
 # --- missing publishers ---------------------------------------------------------------------------

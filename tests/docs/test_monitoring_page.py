@@ -294,6 +294,7 @@ async def test_prometheus_answers_every_dashboard_query_with_data(pki, tmp_path)
         deadline = time.monotonic() + WAIT_S
         while pending and time.monotonic() < deadline:
             await shop.cause_trouble()
+            await shop.miss_a_confirmation()
             shop.orders.measures().grafts.latency.observe(0.01)  # loopback loses nothing
             pending = {
                 (title, each) for title, each in pending if not has_number(await server.query(each))

@@ -46,3 +46,19 @@ def test_long_call_is_stuck_sooner_if_there_is_a_backlog(has_backlog, limit_s):
     assert f"on message {oldest}, after {limit_s + 1:.0f} s" in describe(calls, limit_s + 1)
     assert f"on message {oldest} (and 1 more)" in describe(calls, limit_s + 3)
     assert "stuck in on_gap" in describe(calls[:1], limit_s + 3)
+
+
+@pytest.mark.parametrize(
+    ("timeout_s", "limit_s"), [(5.0, 30.0), (120.0, 120.0), (float("inf"), 30.0)]
+)
+def test_call_with_a_timeout_is_stuck_only_after_it(timeout_s, limit_s):
+    job = MessageId(NodeId("spiffe://shop/web"), 1, 7)
+
+    def describe(message_id, age_s):
+        calls = [(0.0, message_id)]
+        return describe_stuck_calls(calls, age_s, has_backlog=True, timeout_s=timeout_s)
+
+    assert describe(job, limit_s) == ""
+    assert "is stuck" in describe(job, limit_s + 1)
+    assert ("add a timeout" in describe(job, limit_s + 1)) == (timeout_s == float("inf"))
+    assert "add a timeout" in describe(None, 31.0), "on_gap has none"

@@ -5,7 +5,7 @@ import contextlib
 
 import pytest
 
-from plumtree_quic import Node, PlumtreeConfig, QuicConfig, RemoteError, SqliteStore
+from plumtree_quic import Node, NotCovered, PlumtreeConfig, QuicConfig, RemoteError, SqliteStore
 from plumtree_quic.admin.http import HttpServer
 from tests.rigs.nodes import node, running
 from tests.rigs.pki import crl, utc
@@ -69,6 +69,12 @@ class Shop:
         )
         letters = before["dead_letters_published"] + 2
         await until(lambda: orders.stats()["dead_letters_published"] == letters)
+
+    async def miss_a_confirmation(self):
+        """Call `kept_by`, although no keeper is running."""
+        receipt = await self.orders.broadcast(b"x", "charges")
+        with pytest.raises(NotCovered):
+            await receipt.kept_by("/node/keeper", group="payments", timeout=0.01)
 
 
 @contextlib.asynccontextmanager

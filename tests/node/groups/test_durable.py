@@ -160,7 +160,7 @@ async def test_keeper_is_degraded_while_messages_wait(caplog):
         assert len(logged(caplog, "group.unserved")) == 1
         await shop.add(1, node_options={"rejected": [b"1"]})
         await asyncio.sleep(15)
-        assert "reject messages" in problems(web)
+        assert "have yet to accept some messages" in problems(web)
         await shop.add(1)
         await asyncio.sleep(15)
         assert (shop.missing, problems(web)) == ([], "")

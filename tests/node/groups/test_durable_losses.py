@@ -259,7 +259,7 @@ async def test_messages_stay_pending_while_the_group_may_not_read_them(private):
         await shop.add(1)
         assert "no replica has confirmed it" in await refusal(receipt, timeout=15)
         assert (shop.missing, kept(web).pending) == ([0, 1], 2)
-        assert "reject messages" in problems(web)
+        assert "have yet to accept some messages" in problems(web)
         private.write_text(policy_text(["billing"]))
         await asyncio.sleep(15)
         await shop.add(1)

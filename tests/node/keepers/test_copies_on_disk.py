@@ -97,7 +97,7 @@ async def test_recent_jobs_of_an_expired_certificate_are_copied_and_run(site, sk
     keeper = await site.keeper("a")
     replacement = await site.keeper("b", keeper)
     await wait_for_copy(replacement, keeper)
-    assert kept(replacement).uncopied == 0
+    await until(lambda: not kept(replacement).uncopied)  # the next comparison updates it
     await keeper.shutdown()
     await bill_all(site, replacement)
     assert {message.id for message in site.billed} == set(ids)

@@ -8,6 +8,8 @@ from plumtree_quic import MemoryStore, PlumtreeConfig, StorageConfig
 from plumtree_quic.testing import cluster
 from tests.node.keepers.test_keepers import stop
 from tests.node.keepers.test_other_keepers import COUNT, OUTAGE_S, begin_outage, keeper_of
+from tests.rigs import copies
+from tests.rigs.copies import Vault
 from tests.rigs.durable import Shop, kept, key_of
 from tests.rigs.instances import Disk
 from tests.rigs.private import virtual
@@ -106,3 +108,58 @@ async def test_expiry_that_the_rate_limit_holds_back_survives_a_restart(end):
         await shop.open(**options)
         await asyncio.sleep(60)
         assert +shop.losses == {"kept_expired": 30}
+
+
+async def beside_keepers(net, *, replicas="/node/billing", disk=None):
+    """Return a publisher that declares the topic "orders" itself, and a keeper for others."""
+    vault = Vault(net, topic=["orders", "refunds"])
+    await vault.keeper("a")
+    vault.web = vault.node("cron", store=disk or copies.Disk())
+    vault.web.keep_for("g", topics="orders", replicas=replicas)
+    await vault.web.start()
+    await vault.add(1)
+    await asyncio.sleep(5)
+    vault.declined = range(1_000)
+    return vault
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+@pytest.mark.parametrize("padding", [0, 100_000], ids=["small", "large"])
+@virtual
+async def test_keeper_does_not_report_a_failed_job_that_its_publisher_lists(padding, is_restarted):
+    async with cluster(0, config=PlumtreeConfig.lan(max_message_size=1 << 20)) as net:
+        vault = await beside_keepers(net)
+        if is_restarted:
+            await vault.stop()
+        await vault.publish(3, topic="orders", padding=padding)
+        if is_restarted:
+            await asyncio.sleep(5)
+            await vault.keeper("a")
+            await vault.add(1)
+        await asyncio.sleep(20)
+        assert len(await vault.web.failed("g")) == 3
+        assert (kept(vault.keepers["a"]).pending, +vault.losses) == (0, {})
+        (group,) = keeper_of(vault.keepers["a"]).directory.groups
+        assert not group.ledger.declared_by_publisher
+
+
+@virtual
+async def test_keeper_reports_only_the_undeclared_topic_of_a_bundle():
+    async with cluster(0) as net:
+        vault = await beside_keepers(net)
+        topics = ["orders", "orders", "refunds", "orders"]
+        await asyncio.gather(*(vault.publish(1, topic=each) for each in topics))
+        await asyncio.sleep(20)
+        assert len(await vault.web.failed("g")) == 3
+        assert vault.keepers["a"].stats()["kept_dropped"] == 1
+
+
+@pytest.mark.parametrize("reason", ["other workers", "no disk"])
+@virtual
+async def test_keeper_reports_a_failed_job_that_no_disk_lists_for_these_workers(reason):
+    options = {"disk": MemoryStore()} if reason == "no disk" else {"replicas": "/node/shipping"}
+    async with cluster(0) as net:
+        vault = await beside_keepers(net, **options)
+        await vault.publish(3, topic="orders")
+        await asyncio.sleep(20)
+        assert vault.keepers["a"].stats()["kept_dropped"] == 3
