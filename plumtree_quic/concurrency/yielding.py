@@ -2,6 +2,8 @@
 
 import asyncio
 import time
+from typing import Protocol
+from weakref import WeakKeyDictionary
 
 import attrs
 
@@ -14,6 +16,35 @@ YIELD_INTERVAL_S = 0.01
 QUICK_STEP_S = 0.002
 MIN_QUICK_STEPS = 32
 MAX_SKIPS = 7
+# A buffer that a task has not read for this long no longer holds back its yields. Otherwise, a task
+# that has turned to other work would starve its node. Well below the time to declare a node failed.
+READER_IDLE_S = 2.0
+
+
+class _Buffer(Protocol):
+    def has_headroom(self) -> bool: ...
+
+    def double_limits(self) -> None: ...
+
+
+# When each task last read each buffer, in monotonic seconds.
+_reads: WeakKeyDictionary[asyncio.Task[object], WeakKeyDictionary[_Buffer, float]]
+_reads = WeakKeyDictionary()
+
+
+def _make_room(now: float) -> bool:
+    """Make room for a burst in each buffer that the current task reads, or return False.
+
+    A task that never yielded would receive the next burst into an empty buffer.
+    """
+    task = asyncio.current_task()
+    if task is None or not (reads := _reads.get(task)):
+        return True
+    if any(now < at + READER_IDLE_S and not each.has_headroom() for each, at in reads.items()):
+        return False
+    for buffer in reads:
+        buffer.double_limits()
+    return True
 
 
 @attrs.define(eq=False, repr=False)
@@ -24,10 +55,15 @@ class Yielder:
     split into two bundles, and a read under `asyncio.timeout(0)` would fail. So a callback is
     scheduled, and the caller yields only if that is still pending one interval later.
 
+    Messages arrive during a yield, so it is skipped while a buffer that the task reads is over its
+    limit. That also applies to the task's other yielders, such as the one for broadcasts.
+
     Attributes:
+        buffer: the buffer that the callers read, if any.
         skips: how many calls of `is_due` a hot path may leave out. It counts them down.
     """
 
+    buffer: _Buffer | None = None
     skips: int = 0
     _quick_steps: int = 0
     _checked_at: float = 0.0
@@ -44,6 +80,13 @@ class Yielder:
         self.skips = MAX_SKIPS if self._quick_steps >= MIN_QUICK_STEPS else 0
         return now >= self._due_at
 
+    def note_read(self) -> None:
+        """Record that the current task reads `buffer`. Call this after waiting for a message."""
+        if self.buffer is not None and (task := asyncio.current_task()) is not None:
+            if (reads := _reads.get(task)) is None:
+                reads = _reads[task] = WeakKeyDictionary()
+            reads[self.buffer] = time.monotonic()
+
     async def let_loop_run(self, delay_s: float = 0.0) -> bool:
         """Yield unless the loop has run anyway, and return whether a new interval has begun.
 
@@ -51,9 +94,11 @@ class Yielder:
         """
         if (loop := running_loop()) is None:
             return False
+        self.note_read()
         if self._pending_on is loop:
-            if self._checked_at < self._interval_ends_at + delay_s:
-                self._due_at = self._checked_at + QUICK_STEP_S
+            now = self._checked_at
+            if now < self._interval_ends_at + delay_s or not _make_room(now):
+                self._due_at = now + QUICK_STEP_S
                 return False
             # The callback runs even if this is canceled, so a retry does not yield again.
             await asyncio.sleep(0)

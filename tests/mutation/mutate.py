@@ -279,7 +279,7 @@ ALSO = (
     ("plumtree_quic/node/pubsub/reassembly.py", "if must_validate and not", "if False and not"),
     (
         "plumtree_quic/api/buffer.py",
-        " and self.size + size <= self.max_bytes",
+        " and size <= self.max_bytes * factor",
         "",
     ),
     (_PERSISTENCE, "if self.is_durable(ticket):", "if True:"),

@@ -144,6 +144,7 @@ class SubscriptionQueue:
         """Stop accepting messages. Those already queued can still be read."""
         if self.is_open:
             self.is_open = False
+            self.buffer.is_closed = True
             self._error = error
             self.unsubscribe()
             wake(self.waiters)
