@@ -10,7 +10,7 @@ import attrs
 from plumtree_quic.concurrency.paths import absolute_path, current_directory
 from plumtree_quic.config.arguments import check_path
 from plumtree_quic.config.fields import invalid_setting
-from plumtree_quic.config.keep_for import EXAMPLE, split_keep_for
+from plumtree_quic.config.keep_for import EXAMPLE, lint_keep_for, split_keep_for
 from plumtree_quic.config.node import NodeSettings
 from plumtree_quic.config.normalize import host_names, placeholder_problem, split_list
 from plumtree_quic.config.protocol import PROTOCOL_PATHS, PlumtreeConfig
@@ -82,12 +82,16 @@ class Settings:
         """
         environ = os.environ if environ is None else environ
         raw = read_all(PlumtreeConfig, arguments or {}, environ)
+        node = _build_node_settings(raw)
+        warnings = [f"{entry.place}: {entry.note}" for entry in raw.values() if entry.note]
+        for warning in lint_keep_for(node.keep_for):
+            warnings.append(f"{raw['node.keep_for'].place}: {warning}")
         return cls(
-            node=_build_node_settings(raw),
+            node=node,
             config=build_config(PlumtreeConfig, raw),
             preset=str(raw["preset"].value) if "preset" in raw else "default",
             places={path: entry.place for path, entry in raw.items()},
-            warnings=tuple(f"{entry.place}: {entry.note}" for entry in raw.values() if entry.note),
+            warnings=tuple(warnings),
         )
 
     def path(self, key: str) -> str | None:

@@ -63,3 +63,18 @@ def test_config_show_prints_a_file_with_the_same_declarations(tmp_path, capsys):
     assert run(["config", "show", "--keep-for", ENTRIES[0], "--keep-for", ENTRIES[1]]) == 0
     (path := tmp_path / "node.toml").write_text(capsys.readouterr().out)
     assert Settings.read({"PLUMTREE_CONFIG": str(path)}).node.keep_for == ENTRIES
+
+
+@pytest.mark.parametrize(
+    ("topics", "suspect"),
+    [
+        ("charges:node/web", "charges:node/web"),
+        ("refunds,charges:node/web,/node/api", "charges:node/web"),
+        ("eu:refunds,charges/eu", None),
+        ("eu:charges/cards:/node/web", None),
+    ],
+)
+def test_topic_that_looks_like_a_publisher_is_accepted_with_a_warning(topics, suspect):
+    warnings = Settings.read({"PLUMTREE_KEEP_FOR": f"billing:/node/billing:{topics}"}).warnings
+    expected = f"PLUMTREE_KEEP_FOR: group 'billing' has the topic '{suspect}' and no publishers"
+    assert [each.partition(";")[0] for each in warnings] == ([expected] if suspect else [])
