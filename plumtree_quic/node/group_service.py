@@ -152,13 +152,9 @@ class GroupService:
             self._check_ignored(self._root_dir.path)
 
     def _check_stored(self, outbox: OutboxContents, instance: str | None) -> None:
-        from plumtree_quic.node.keepers.declarations import check_change
-        from plumtree_quic.node.keepers.saved_ledgers import SavedLedgers
+        from plumtree_quic.node.keepers.declarations import check_stored
 
-        stored = [each.declaration for each in SavedLedgers(None, {}).read_declared(outbox.values)]
-        for each in stored:
-            check_change(each, self._declarations.get(each.name, each))
-        self.check_disk(instance, [each for each in stored if each.name not in self._declarations])
+        self.check_disk(instance, check_stored(outbox, self._declarations))
 
     def _check_ignored(self, root: Path) -> None:
         with setup_lock:
