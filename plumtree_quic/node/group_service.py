@@ -264,6 +264,12 @@ class GroupService:
             *(self._ignored.issues if self._ignored else ()),
         )
 
+    def confirms_jobs(self) -> bool:
+        """Return whether a group is declared with `publishers`. Thread-safe."""
+        keeper = self.discovery.keeper
+        declared = list(keeper.directory.declared.values()) if keeper else []
+        return any(each.has_publishers for each in declared)
+
     def stats(self) -> dict[str, int]:
         """Return the loss counters, and the gauges of the outbox."""
         return self._groups.stats() | self.discovery.stats()

@@ -81,6 +81,7 @@ class NodeStatus:
         store: the open store, or None.
         health_issues: returns the current problems with handlers, subscribers and background tasks.
         subscriber_stats: returns the counters of subscribers and groups.
+        confirms_jobs: returns whether the node declares a group with `publishers`.
 
     Attributes:
         has_join_started: whether a join has started. It stays set afterward.
@@ -98,6 +99,7 @@ class NodeStatus:
     _stall: PublishStall
     _health_issues: Callable[[float], tuple[CallbackIssue, ...]]
     _subscriber_stats: Callable[[], dict[str, int]]
+    _confirms_jobs: Callable[[], bool]
     alarms: Alarms
     has_join_started: bool = False
     has_join_finished: bool = False
@@ -413,6 +415,7 @@ class NodeStatus:
             store_read_errors=deltas["store_read_errors"],
             store_corrupt=deltas["store_corrupt"],
             store_full=deltas["store_full"],
+            confirms_jobs=self._confirms_jobs(),
             false_claims=deltas["disbelieved"],
             files_error=self._reloader.disk_error,
             callback_issues=self._health_issues(now),

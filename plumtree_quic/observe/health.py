@@ -141,6 +141,7 @@ class NodeSnapshot(DriverSnapshot):
         store_error: why the store is not writable.
         store_write_errors, store_read_errors, store_corrupt: counts for the last minute.
         store_full: how often the store applied backpressure in the last minute.
+        confirms_jobs: the node declares a group with `publishers`.
         false_claims: how often in the last minute a peer advertised messages but did not send them.
         files_error: why the current version of a watched file cannot be loaded.
         unread: the description and buffer utilization (0 to 1) of each subscription whose oldest
@@ -187,6 +188,7 @@ class NodeSnapshot(DriverSnapshot):
     store_read_errors: int = 0
     store_corrupt: int = 0
     store_full: int = 0
+    confirms_jobs: bool = False
     false_claims: int = 0
     files_error: str = ""
     unread: tuple[tuple[str, float], ...] = ()
@@ -381,9 +383,11 @@ def _store(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
             "check its disk"
         )
     if snapshot.store_full:
+        # With that setting, a confirmation would not survive a power failure.
+        alternative = "" if snapshot.confirms_jobs else ', or set storage.synchronous="normal"'
         yield _degraded(
             "the store's disk fell so far behind in the last minute that peers were throttled: use "
-            'a faster disk, or set storage.synchronous="normal"'
+            f"a faster disk{alternative}"
         )
 
 
