@@ -1,6 +1,7 @@
 """Confirmed copies: `kept_by`, and keepers that compare with and refill from each other."""
 
 import asyncio
+import contextlib
 import random
 
 import pytest
@@ -34,7 +35,7 @@ from plumtree_quic.testing import cluster
 from plumtree_quic.wire import copies
 from plumtree_quic.wire.keepers import pack_claim
 from tests.rigs import inside
-from tests.rigs.copies import KEEPER, Disk, Vault, call, epoch_of, record_of
+from tests.rigs.copies import DECLARATION, KEEPER, Disk, Vault, call, epoch_of, record_of
 from tests.rigs.durable import kept, logged, number_of, problems, stream_of
 from tests.rigs.private import drop_keys, filter_frames, policy_text, quiet_config, virtual
 
@@ -623,6 +624,114 @@ async def test_topics_that_changed_without_publishers_close_no_job():
         await vault.keeper("c", topics=both)
         await asyncio.sleep(20)
         assert vault.counts("pending") == [1, 1]
+
+
+MISTAKE = {"topics": "orders:node/web", "publishers": None}
+
+
+@pytest.mark.parametrize("has_replica", [False, True])
+@pytest.mark.parametrize("age_s", [1, 400])
+@virtual
+async def test_corrected_keeper_closes_no_job_that_it_saw_under_other_topics(age_s, has_replica):
+    async with cluster(0) as net:
+        vault = await Vault(net).open_all("a")
+        await vault.keeper("b", **MISTAKE)
+        if has_replica:  # so that the keepers have ledgers
+            await vault.add(1)
+            await asyncio.sleep(5)
+            await vault.stop()
+        await asyncio.sleep(3)
+        receipt = await vault.confirm(3, copies=1)
+        # The mistaken record has the keeper's own messages as closed.
+        await vault.publish(2, node=vault.keepers["b"])
+        await asyncio.sleep(age_s)
+        await vault.keeper("b")
+        await receipt.kept_by(KEEPER, group="g", copies=2)
+        await asyncio.sleep(20)
+        assert vault.counts("pending") == [5, 5]
+        vault.kill("a")
+        net.crash(vault.web)
+        await asyncio.sleep(400)
+        await vault.add(1)
+        await asyncio.sleep(30)
+        assert sorted(vault.calls) == list(range(5))
+
+
+@virtual
+async def test_corrected_keeper_confirms_no_job_that_it_lacks():
+    async with cluster(0) as net:
+        vault = await Vault(net).open_all("a")
+        await vault.keeper("b", **MISTAKE)
+        await asyncio.sleep(3)
+        receipt = await vault.confirm(1, copies=1)
+        await asyncio.sleep(400)
+        await vault.keepers.pop("a").shutdown()
+        await vault.open("web#2", store=None)
+        await vault.keeper("b")
+        await asyncio.sleep(10)
+        assert "has not received the job" in await vault.refusal(receipt, copies=1)
+        await vault.keeper("a")
+        await asyncio.sleep(20)
+        assert vault.counts("pending") == [1, 1]
+
+
+@virtual
+async def test_messages_on_the_old_topic_do_not_become_jobs():
+    async with cluster(0) as net:
+        vault = await Vault(net, topic="old").open_all("a")
+        keeper = await vault.keeper("b", topics="old", publishers=None)
+        await vault.add(1)
+        await vault.publish(2, node=keeper)
+        await vault.publish(3)
+        await asyncio.sleep(5)
+        await vault.stop()
+        await vault.keepers.pop("a").shutdown()  # it would close them
+        keeper = await vault.keeper("b")
+        await asyncio.sleep(5)
+        assert not record_of(keeper).pending
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+@pytest.mark.parametrize("state", ["pending", "failed", "unrecorded", "finished"])
+@virtual
+async def test_topics_change_with_new_publishers_only_if_no_job_is_left(state, is_running):
+    async with cluster(0) as net:
+        vault = await Vault(net, topic="old").open_all("")
+        keeper = await vault.keeper("a", topics="old", publishers=None)
+        if state in ("failed", "finished"):
+            vault.declined = {0} if state == "failed" else set()
+            await vault.add(1)
+        await asyncio.sleep(3)
+        with pytest.MonkeyPatch.context() as patch:
+            if state == "unrecorded":  # as in a crash before the next save
+                patch.setattr(SavedLedgers, "save_declared", lambda *_: 0)
+            await vault.publish(1, node=keeper, interval_s=5)
+            await vault.keepers.pop("a").shutdown()
+        node = vault.node("keeper#a", store=vault.disks["a"])
+        refusal = pytest.raises(ConfigError, match="it has pending or failed jobs")
+        with contextlib.nullcontext() if state == "finished" else refusal:
+            if is_running:
+                await node.start()
+            node.keep_for("g", **DECLARATION)
+            if not is_running:
+                await node.start()
+        await node.shutdown()
+        if state != "finished":
+            await vault.keeper("a", topics="old", publishers=None)
+            await asyncio.sleep(3)
+            assert vault.counts("failed" if state == "failed" else "pending") == [1]
+
+
+@pytest.mark.parametrize("publishers", [None, "/node/web"])
+@virtual
+async def test_health_recommends_unsynced_writes_only_without_publishers(publishers):
+    async with cluster(0) as net:
+        keeper = await Vault(net).keeper("a", publishers=publishers)
+        await asyncio.sleep(3)
+        keeper._lifecycle.state.driver().counters.store_full += 1
+        await asyncio.sleep(3)
+        [reason] = (each for each in keeper.health().reasons if "a faster disk" in each)
+        assert ("synchronous" in reason) == (publishers is None)
 
 
 @virtual
