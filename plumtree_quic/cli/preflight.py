@@ -65,7 +65,7 @@ from plumtree_quic.net.udp import SOCKET_BUFFER_BYTES, open_socket, reaches_sock
 from plumtree_quic.node import Node
 from plumtree_quic.node.expiry import ca_expiries, crl_expiries
 from plumtree_quic.node.instance import bind_first_free, is_address_in_use
-from plumtree_quic.node.keepers.declarations import check_own_disk
+from plumtree_quic.node.keepers.declarations import check_own_disk, check_stored, parse_declaration
 from plumtree_quic.node.state_dir import ClusterId, missing_parents, read_epoch
 from plumtree_quic.node.state_dir_cluster import check_cluster
 from plumtree_quic.node.state_dir_permissions import writable_by_others
@@ -83,6 +83,7 @@ from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.policy_file import MAX_POLICY_BYTES
 from plumtree_quic.security.rules import Rule
 from plumtree_quic.store.hints import write_error_hint
+from plumtree_quic.store.sqlite_outbox import peek_outbox
 from plumtree_quic.store.sqlite_schema import verify_file
 
 # Warn early enough to leave time for fixing a broken renewal.
@@ -273,6 +274,9 @@ def _check_node_settings(settings: Settings) -> Iterator[Finding]:
     else:
         yield _passed("settings", "the configuration is valid")
         yield from _check_keep_for(settings)
+        if settings.config.storage.enabled and settings.node.state_dir is not None:
+            # A keeper with publishers never has its store in an instance's subdirectory.
+            yield from _check_declarations(settings, Path(settings.node.state_dir, STORE_FILE))
     if settings.node.security_log is not None:
         yield _check_security_log(settings.node.security_log, settings.node.state_dir)
 
@@ -296,6 +300,29 @@ def _check_keep_for(settings: Settings) -> Iterator[Finding]:
             check_own_disk(settings.node.instance, Path(settings.node.state_dir))
         except ConfigError as error:
             yield _failure_from_error("keep_for", error)
+
+
+def _check_declarations(settings: Settings, store: Path) -> Iterator[Finding]:
+    """Check the declarations that the node would have, including those in its store."""
+    storage = settings.config.storage
+    new = {
+        each.group: parse_declaration(
+            each.group, each.topics, each.replicas, each.publishers or None
+        )
+        for each in parse_keep_for(settings.node.keep_for)
+    }
+    declarations = list(new.values())
+    try:
+        if os.path.exists(store):
+            declarations += check_stored(peek_outbox(store, storage.max_bytes), new)
+    except ConfigError as error:
+        yield _failure_from_error("keep_for", error)
+    except StoreError as error:
+        if new:
+            yield _warning_from_text("keep_for", f"stored topics not checked: {error}")
+    if storage.synchronous == "normal" and any(each.publishers for each in declarations):
+        message = 'storage.synchronous is "normal", so a power failure can lose confirmed jobs'
+        yield Finding("keep_for", Severity.WARNING, message, 'set it to "full" on this keeper')
 
 
 def _check_policy(file: str, settings: Settings, credentials: Credentials) -> Iterator[Finding]:

@@ -208,6 +208,15 @@ def read_unopened(path: Path) -> tuple[dict[str, bytes], OutboxContents]:
     return {name.decode(): data for name, data, _ in rows}, contents
 
 
+def peek_outbox(path: Path, max_bytes: int) -> OutboxContents:
+    """Return the outbox that a node would recover, even if the store is open. Raises StoreError."""
+    with inspect(path, max_bytes) as db:
+        db.execute("BEGIN")  # the rows and the values must be from the same commit
+        if "outbox" not in table_names(db):
+            return OutboxContents((), {})
+        return OutboxTables(db).recover()[0]
+
+
 def decode_outbox_row(columns: Columns, decode: Decode) -> StoredBundle | None:
     """Decode a row, or return None if it is corrupt."""
     if not _is_intact(columns):

@@ -414,6 +414,96 @@ def test_keeper_spells_out_its_publishers_and_needs_its_own_disk(capsys):
     assert "publishers" in text
 
 
+def test_missing_slash_warns_in_the_check_and_at_startup(capsys, caplog, monkeypatch):
+    monkeypatch.setenv("PLUMTREE_KEEP_FOR", "billing:/node/billing:charges:node/web")
+    monkeypatch.setenv("PLUMTREE_STORAGE__ENABLED", "true")
+    (verdict, text), _ = run_check(capsys)["settings"]
+    assert verdict == "warning"
+    assert "start it with a slash" in text
+    Node.from_env()
+    assert "start it with a slash" in caplog.text
+
+
+@contextlib.asynccontextmanager
+async def keeper_of(topics, publishers, job_count=0):
+    """Run a node with the declaration of `keeper_flags` in the state directory."""
+    config = PlumtreeConfig(storage=StorageConfig(enabled=True))
+    quic = QuicConfig(*identity("a").values())
+    node = Node(quic, config, listen="127.0.0.1:0", state_dir="state")
+    node.keep_for("billing", topics=topics, replicas="/node/billing", publishers=publishers)
+    async with node:
+        for _ in range(job_count):
+            await node.broadcast(b"job", topics)
+        yield node
+
+
+def run_keeper(*arguments):
+    async def start_and_stop():
+        async with keeper_of(*arguments):
+            pass
+
+    asyncio.run(start_and_stop())
+
+
+def state_files():
+    return {path: path.read_bytes() for path in Path("state").iterdir() if path.is_file()}
+
+
+@pytest.mark.parametrize(
+    ("stored", "publishers", "problem"),
+    [
+        (("old", "/node/web"), "/node/web", "while it is declared with publishers"),
+        (("old", "/node/web"), None, "while it is declared with publishers"),
+        (("old", None, 1), "/node/web", "it has pending or failed jobs"),
+        (("old", None), "/node/web", ""),
+        (("old", None, 1), None, ""),
+        (("charges", None, 1), "/node/web", ""),
+    ],
+)
+def test_changed_topics_fail_the_check_if_they_stop_the_node(capsys, stored, publishers, problem):
+    run_keeper(*stored)
+    before = state_files()
+    flags = keeper_flags(publishers=f":{publishers}" if publishers else "")
+    findings = run_check(capsys, *flags, "--instance", "1")["keep_for"]
+    assert state_files() == before
+    problems = [(verdict, problem in text) for verdict, text in findings if verdict != "pass"]
+    assert problems == ([("failure", True)] if problem else [])
+    with pytest.raises(ConfigError, match=problem) if problem else contextlib.nullcontext():
+        run_keeper("charges", publishers)
+
+
+@pytest.mark.slow
+async def test_changed_topics_are_found_in_the_store_of_a_running_keeper():
+    command = (sys.executable, "-m", "plumtree_quic", "config", "check", "--instance", "1")
+    async with keeper_of("old", "/node/web") as node:
+        await node._lifecycle.groups.discovery.keeper.save_now()
+        result = await asyncio.to_thread(
+            subprocess.run, [*command, *keeper_flags()], capture_output=True, text=True
+        )
+        assert "is stored with the topics old" in result.stdout
+        await node.broadcast(b"job", "old")
+        await node._lifecycle.groups.discovery.keeper.save_now()
+
+
+def test_unreadable_store_leaves_the_topics_unchecked(capsys):
+    Path("state").mkdir(mode=0o700)
+    Path("state/messages.db").write_bytes(b"scrap")
+    _, (verdict, text) = run_check(capsys, *keeper_flags(), "--instance", "1")["keep_for"]
+    assert verdict == "warning"
+    assert "stored topics not checked" in text
+
+
+def test_unsynced_writes_warn_only_on_a_keeper_with_publishers(capsys):
+    def warns(*flags):
+        findings = run_check(capsys, *flags, "--set", "storage.synchronous=normal")["keep_for"]
+        return any(verdict == "warning" and "power failure" in text for verdict, text in findings)
+
+    assert warns(*keeper_flags())
+    assert not warns(*keeper_flags(publishers=""))
+    run_keeper("charges", "/node/web")
+    assert warns("--set", "storage.enabled=true")  # the stored declaration still applies
+
+
 def rule(kind, action, *topics):
     scope = f"topics = {json.dumps(topics)}" if topics else ""
     return f'[[{kind}]]\nidentities = ["/node/*"]\nmay = ["{action}"]\n{scope}\n'
