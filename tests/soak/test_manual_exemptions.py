@@ -5,6 +5,7 @@ from math import inf
 import pytest
 
 from plumtree_quic import Gap
+from tests.soak.system import exemptions
 from tests.soak.system.history import ClusterRestart, Confirmation, HealthSample
 from tests.soak.system.plan import KEEPERS
 from tests.soak.test_checks import Story, confirm, violated_by_restart
@@ -74,6 +75,65 @@ def test_slow_reader_counts_a_message_that_it_gets_later_only_while_it_stops(
         story["reader-1"].arrivals[sent.number] = 11.0
         story.call("reader-1", sent, 11.0)
     assert story.violated == violated
+
+
+@pytest.mark.parametrize(
+    ("change", "is_excused"),
+    [
+        ({}, True),
+        ({"features": "outages declared", "stop_at": 14.0, "back_at": 20.0}, True),
+        ({"stop_at": 14.0, "back_at": 20.0}, False),  # it expired first, so it must be counted
+        ({"features": "outages declared fifo", "stop_at": 14.0, "back_at": 20.0}, False),
+        ({"back_at": 12.0}, False),
+        ({"back_at": None}, False),
+        ({"features": "outages stores"}, False),
+        ({"is_graceful": False}, False),
+        ({"has_arrived": True}, False),
+        ({"slowdown": ("reader-1", 2.0, 6.0)}, False),
+        ({"slowdown": ("reader-1", 7.0, 30.0)}, False),
+        ({"slowdown": ("api-2", 2.0, 30.0)}, False),
+        ({"slowdown": None}, False),
+        ({"slowdown": None, "partition": ("reader-1", 3.1, 30.0)}, True),
+        ({"slowdown": None, "partition": ("reader-1", 3.1, 6.0)}, False),
+        ({"slowdown": None, "partition": ("reader-1", 8.2, 30.0)}, False),
+        ({"slowdown": None, "partition": ("reader-1", 2.0, 30.0)}, False),
+        ({"slowdown": None, "partition": ("api-2", 3.1, 30.0)}, False),
+    ],
+    ids=str,
+)
+def test_held_up_message_goes_uncounted_only_if_it_expires_during_a_restart(change, is_excused):
+    def applies(
+        features="outages",  # message_cache_ttl is 10 s
+        slowdown=("reader-1", 2.0, 30.0),
+        partition=None,
+        stop_at=8.0,
+        back_at=14.0,
+        is_graceful=True,
+        has_arrived=False,
+    ):
+        story = Story(features, "reader-1")
+        sent = story.publish(3.0)
+        if slowdown:
+            story.slow_down(*slowdown)
+        if partition:
+            story.partition(*partition)
+        if has_arrived:
+            story["reader-1"].arrivals[sent.number] = 4.0
+        story.end("reader-1", stop_at, is_graceful=is_graceful, back_at=back_at)
+        uses = exemptions.uses_for_loss(story.history, "reader-1", sent)
+        return any(use.event.kind == "expiry in a restart" for use in uses)
+
+    assert applies(**change) == is_excused
+
+
+def test_message_that_expires_during_a_restart_still_needs_on_gap():
+    story = Story("outages", "reader-1")
+    story.publish(3.0)
+    story.slow_down("reader-1", 2.0, 30.0)
+    successor = story.end("reader-1", 8.0, is_graceful=True, back_at=14.0)
+    assert story.violated == ["losses are reported"]
+    successor.on_gap_times.append(14.0)
+    assert story.violated == []
 
 
 def test_late_store_excuses_no_missing_message():

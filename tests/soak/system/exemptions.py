@@ -7,7 +7,7 @@ loss can go unnoticed. "Manual:" names the section that describes the behavior.
 """
 
 from collections import defaultdict
-from itertools import combinations, pairwise
+from itertools import combinations, pairwise, product
 from math import inf
 
 import attrs
@@ -133,10 +133,9 @@ def publisher_ended_with_it(history, receivers, sent):
         yield from ((fault, UNNOTICED) for fault in _faults_at_end(history, sent.publisher))
 
 
-def _outages_until_expiry(history, receivers, sent, *, with_slowdowns):
-    """Return the outages that held up a message, if it had expired by their end."""
+def _expires_at(history, sent, outages):
+    """Return until when a node can still get a message that these outages have held up."""
     plan = history.plan
-    due_at, outages = events.due_at(history, sent, receivers, with_slowdowns=with_slowdowns)
     # A node that has part of a message waits message_cache_ttl for its key or its other chunks,
     # however long peers retain them.
     has_parts = sent.id in history.audiences or sent.size >= LARGE_BYTES[0]
@@ -145,7 +144,13 @@ def _outages_until_expiry(history, receivers, sent, *, with_slowdowns):
     if any(each.kind == "slowdown" for each in outages):
         is_awaited = has_parts or "fifo" in plan
     retention_s = plan.cache_ttl_s if is_awaited else plan.retention_s(sent.publisher.name)
-    return outages if due_at > sent.began_at + retention_s else []
+    return sent.began_at + retention_s
+
+
+def _outages_until_expiry(history, receivers, sent, *, with_slowdowns):
+    """Return the outages that held up a message, if it had expired by their end."""
+    due_at, outages = events.due_at(history, sent, receivers, with_slowdowns=with_slowdowns)
+    return outages if due_at > _expires_at(history, sent, outages) else []
 
 
 @excuses("not received")
@@ -160,10 +165,36 @@ def expired_before_reconnection(history, receivers, sent):
 
 @excuses("not received")
 def expired_during_slowdown(history, receivers, sent):
-    """The receiver was too slow to fetch it in time. It was connected, so it must report that."""
+    """The receiver was too slow to fetch it in time. It was connected, so it must report that.
+
+    One without a store counts nothing if it stops while its peers still have the message, and
+    returns after that has left their caches. Its only report is then `on_gap`. The same goes for a
+    message that was in transit when the receiver was cut off. Manual: failure-modes.md#restarts.
+    """
+    plan = history.plan
     for outage in _outages_until_expiry(history, receivers, sent, with_slowdowns=True):
         if outage.kind == "slowdown":
             yield outage, EXPIRED
+    if receivers[0].role == "worker" or plan.has_store(receivers[0].name):
+        return
+    if any(sent.number in each.arrivals for each in receivers):
+        return
+    slowdowns = events.slowdowns_of(history, receivers)
+    delays = [each for each in slowdowns if each.began_at <= sent.began_at]
+    for partition in events.partitions_of(history, receivers):
+        if sent.began_at <= partition.began_at < sent.began_at + SPREAD_S:
+            delays.append(partition)
+    for delay, (old, new) in product(delays, pairwise(receivers)):
+        is_held_up = delay.overlaps(old.closed_at, old.closed_at) and old.crashed_at == inf
+        is_retained = sent.began_at < old.closed_at < _expires_at(history, sent, [delay])
+        if is_held_up and is_retained and new.started_at > sent.began_at + plan.cache_ttl_s:
+            restart = Event("expiry in a restart", [old.name], old.closed_at, new.started_at)
+            yield restart, _reasons_after_restart(history, receivers)
+
+
+def _reasons_after_restart(history, receivers):
+    is_fifo_iterator = "fifo" in history.plan and receivers[0].name == "reader-1"
+    return UNNOTICED if is_fifo_iterator else EXPIRED  # it has no `on_gap`
 
 
 @excuses("not received")
@@ -174,8 +205,7 @@ def rejoined_as_new_node(history, receivers, sent):
     """
     if receivers[0].role == "worker" or history.plan.has_store(receivers[0].name):
         return
-    is_fifo_iterator = "fifo" in history.plan and receivers[0].name == "reader-1"
-    reasons = UNNOTICED if is_fifo_iterator else EXPIRED  # it has no `on_gap`
+    reasons = _reasons_after_restart(history, receivers)
     for downtime in events.downtimes_of(history, receivers):
         began_at = downtime.began_at
         for partition in events.partitions_of(history, receivers):
