@@ -10,7 +10,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), needs_prometheus]
 
 @pytest.mark.parametrize("rate", sweep([5.0, 20.0], ci=[5.0]))
 async def test_rolling_update_fires_no_alert(rate):
-    assert await alerts.run(rate=rate) == []
+    assert await alerts.run(rate=rate, phases=["services"]) == []
+
+
+@pytest.mark.soak
+async def test_restarting_keepers_while_a_backlog_drains_fires_no_alert():
+    assert await alerts.run(rate=20.0, phases=["keepers"]) == []
 
 
 async def test_each_control_raises_its_alert():

@@ -1,12 +1,15 @@
 """A rolling update of real processes under load, which may fire none of the supplied alerts.
 
 ``python -m tests.soak.alerts`` (``scripts/soak alerts``) starts a shop with publishers, plain
-subscribers, a queue group and RPC (alerts_worker.py), and replaces each process in turn. A real
-Prometheus scrapes them, and evaluates deploy/monitoring/alerts.yaml. The run fails if:
+subscribers, a queue group and RPC (alerts_worker.py), and replaces each process in turn. It then
+restarts three named keepers, one at a time, while a durable group drains a backlog and a publisher
+waits for `kept_by`. A real Prometheus scrapes them all, and evaluates
+deploy/monitoring/alerts.yaml. The run fails if:
 
 - an alert fires, or is still waiting to fire at the end, since most delays outlast the run;
 - a process logs a warning, reports a loss or exits with an error;
-- Prometheus did not see every process at work, or could not evaluate a rule.
+- Prometheus did not see every process at work, or could not evaluate a rule;
+- a keeper had no backlog when it restarted, or the backlog does not drain.
 """
 
 import argparse
@@ -28,6 +31,7 @@ from tests.rigs.http import http_request
 from tests.rigs.prometheus import prometheus
 from tests.rigs.relay import free_port
 from tests.rigs.waiting import WAIT_S
+from tests.soak.alerts_worker import BACKLOG_S
 
 ROOT = Path(__file__).parents[2]
 RULES = ROOT / "deploy" / "monitoring" / "alerts.yaml"
@@ -48,7 +52,16 @@ WORK_METRICS = {
     "web": "plumtree_messages_broadcast_total",
     "audit": "plumtree_subscriber_duration_seconds_count",
     "billing": "plumtree_group_handled_total",
+    "keeper": "plumtree_kept_group_pending",
+    "checkout": "plumtree_messages_broadcast_total",
+    "shipper": "plumtree_group_handled_total",
 }
+PHASES = ("services", "keepers")
+KEEPER_COUNT = 3
+# Callers stop before their servers, and replicas before their keepers. Other roles count as 1.
+STOP_ORDER = {"web": 0, "checkout": 0, "keeper": 2}
+# A keeper has a backlog if its pending jobs took longer than this to publish.
+MIN_BACKLOG_S = 3.0
 
 
 @attrs.frozen
@@ -140,6 +153,8 @@ class Shop:
             "PLUMTREE_HTTP_PROBES": pod.probes,
             "PLUMTREE_STATE_DIR": str(self.folder / pod.name),
             "PLUMTREE_STORAGE__ENABLED": str(pod.replica.is_stateful).lower(),
+            # The backlog would overflow the default cache, which degrades health.
+            "PLUMTREE_MESSAGE_CACHE_MAX_SIZE": "100000",
         }
 
     def log_file(self, pod):
@@ -158,6 +173,11 @@ class Shop:
                     raise RuntimeError(f"{pod.name} failed: {self.log_file(pod).read_text()}")
                 await asyncio.sleep(POLL_S)
         self.write_targets()
+
+    async def add(self, replica):
+        pod = self.new_pod(replica)
+        await self.start(pod)
+        return pod
 
     async def stop(self, pod):
         started = time.monotonic()
@@ -178,7 +198,7 @@ class Shop:
             await asyncio.sleep(STEP_S)
             await self.start(pod)
         else:
-            await self.start(self.new_pod(pod.replica))
+            await self.add(pod.replica)
             await self.stop(pod)
             self.remove(pod)
 
@@ -202,21 +222,62 @@ async def is_ready(pod):
         return False
 
 
-async def update(shop, rounds, controls):
+async def update_services(shop, rounds):
     for replica in REPLICAS:
-        await shop.start(shop.new_pod(replica))
+        await shop.add(replica)
     await asyncio.sleep(STEP_S)
     for _ in range(rounds):
         for pod in list(shop.pods):
             await shop.replace(pod)
             await asyncio.sleep(STEP_S)
+
+
+async def update_keepers(shop, rounds, query):
+    """Restart each keeper while a backlog drains. Each round has a publisher with a new backlog."""
+
+    async def pending(pod):
+        series = await query(f'plumtree_kept_group_pending{{instance="{pod.name}"}}')
+        return sum(int(each["value"][1]) for each in series)
+
+    async def has_backlog(pod):
+        return await pending(pod) > MIN_BACKLOG_S * shop.rate
+
+    async def wait_for_backlog(*, expected, timeout_s):
+        deadline = time.monotonic() + timeout_s
+        while any([await has_backlog(each) != expected for each in keepers]):
+            if time.monotonic() > deadline:
+                shop.problems.append(f"the backlog did not {'form' if expected else 'drain'}")
+                return
+            await asyncio.sleep(POLL_S)
+
+    keepers = []
+    for _ in range(KEEPER_COUNT):
+        keepers.append(await shop.add(Replica("keeper", is_stateful=True)))
+    await shop.add(Replica("shipper"))
+    checkout = None
+    for _ in range(rounds):
+        if checkout is not None:
+            await shop.stop(checkout)
+            shop.remove(checkout)
+        checkout = await shop.add(Replica("checkout"))
+        await wait_for_backlog(expected=True, timeout_s=WAIT_S)
+        for pod in keepers:
+            await shop.replace(pod)
+            await asyncio.sleep(STEP_S)
+            shop.report(f"{pod.name} is back with {await pending(pod)} pending jobs")
+            if not await has_backlog(pod):
+                shop.problems.append(f"{pod.name} had no backlog after its restart")
+        await wait_for_backlog(expected=False, timeout_s=3 * BACKLOG_S)
+        shop.report("the backlog phase has ended")
+
+
+async def apply_controls(shop, controls):
     if "loss" in controls:
-        await shop.start(shop.new_pod(Replica("lossy")))
+        await shop.add(Replica("lossy"))
     if "crash" in controls:
-        pod = next(each for each in shop.pods if each.replica.role == "audit")
+        pod = next(each for each in shop.pods if each.replica.role in ("audit", "shipper"))
         await shop.kill(pod)
         shop.remove(pod)
-    await asyncio.sleep(SETTLE_S)
 
 
 def describe(series):
@@ -246,7 +307,7 @@ async def check(shop, query, period):
     return problems
 
 
-async def run(*, rounds=1, rate=50.0, controls=(), report=lambda text: None):
+async def run(*, rounds=1, rate=50.0, phases=PHASES, controls=(), report=lambda text: None):
     """Run the update, and return the problems."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
@@ -254,12 +315,16 @@ async def run(*, rounds=1, rate=50.0, controls=(), report=lambda text: None):
         started = time.monotonic()
         try:
             async with prometheus(folder, shop.targets_file, rules=RULES, host=HOST) as server:
-                await update(shop, rounds, controls)
+                if "services" in phases:
+                    await update_services(shop, rounds)
+                if "keepers" in phases and rounds:
+                    await update_keepers(shop, rounds, server.query)
+                await apply_controls(shop, controls)
+                await asyncio.sleep(SETTLE_S)
                 period = f"{time.monotonic() - started:.0f}s"
                 problems = await check(shop, server.query, period)
                 problems += await server.rule_problems()
-            # Callers stop before their servers.
-            for pod in sorted(shop.pods, key=lambda each: each.replica.role != "web"):
+            for pod in sorted(shop.pods, key=lambda each: STOP_ORDER.get(each.replica.role, 1)):
                 await shop.stop(pod)
             return problems + shop.problems + shop.log_lines()
         finally:
@@ -276,6 +341,14 @@ def main():
     )
     parser.add_argument("--rounds", type=int, default=1, help="replacements of each process")
     parser.add_argument("--rate", type=float, default=50.0, help="orders per second and publisher")
+    parser.add_argument(
+        "--phase",
+        dest="phases",
+        action="append",
+        default=argparse.SUPPRESS,
+        choices=PHASES,
+        help="run only this phase",
+    )
     parser.add_argument(
         "--control",
         dest="controls",

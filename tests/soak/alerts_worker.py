@@ -11,6 +11,11 @@ import sys
 from plumtree_quic import Delegate, Node
 
 CALL_S = 0.005
+KEEPER = "/node/keeper"
+# A shipper handles one job at a time, at twice the rate at which checkout publishes them.
+SHIPPING_SPEED = 2
+# How long the backlog lasts at those rates. The keepers must restart within this time.
+BACKLOG_S = 90
 
 logger = logging.getLogger("shop")
 
@@ -44,6 +49,25 @@ async def place_orders(node, rate):
         await asyncio.sleep(1 / rate)
 
 
+async def check_out(node, rate):
+    """Publish a backlog, and then a steady stream. One keeper of the three may be down."""
+
+    async def publish(number):
+        # Another topic splits the backlog into more ranges than a saved ledger lists.
+        await node.broadcast(b"%d" % number, "tracking")
+        return await node.broadcast(b"%d" % number, "parcels")
+
+    def confirm(receipt):
+        return receipt.kept_by(KEEPER, group="shipping", copies=2)
+
+    await node.ready()
+    backlog = round(BACKLOG_S * rate * (SHIPPING_SPEED - 1))
+    receipts = [await publish(number) for number in range(backlog)]
+    await asyncio.gather(*map(confirm, receipts))
+    for number in itertools.count(backlog):
+        await asyncio.gather(confirm(await publish(number)), asyncio.sleep(1 / rate))
+
+
 async def overflow(node):
     """Lose messages at once, before Prometheus has found this process."""
     async with node.subscribe("lost", own=True, buffer=1, when_full="drop_oldest"):
@@ -63,6 +87,22 @@ def main(role, rate):
         case "billing":
             node.subscriber("orders", charge, group="billing", concurrency=8)
             node.handler("price", price)
+            node.run()
+        case "keeper":
+            node.keep_for(
+                "shipping", topics="parcels", replicas="/node/shipper", publishers="/node/checkout"
+            )
+            node.run()
+        case "checkout":
+            node.run(check_out(node, float(rate)))
+        case "shipper":
+
+            @node.subscriber(
+                "parcels", group="shipping", durable=True, keepers=KEEPER, concurrency=1
+            )
+            async def ship(message):
+                await asyncio.sleep(1 / (SHIPPING_SPEED * float(rate)))
+
             node.run()
         case "lossy":
             node.run(overflow(node))
