@@ -21,11 +21,11 @@ class FirstCopy:
     """One group's first copy. Call `update` every second, once the member list has arrived.
 
     Attributes:
-        obstacle: the rest of a sentence about the group. Once it is "", it stays so.
+        unready_reason: the rest of a sentence about the group. Once it is "", it stays so.
         uncompared: the live keepers whose records have yet to be read.
     """
 
-    obstacle: str = "has yet to be compared with the other keepers"
+    unready_reason: str = "has yet to be compared with the other keepers"
     uncompared: Collection[NodeId] = ()
     _compared: set[NodeId] = attrs.field(factory=set)
     # They remain if their keeper goes away, because it may only be restarting.
@@ -35,7 +35,7 @@ class FirstCopy:
 
     def on_compared(self, keeper: NodeId, lacking: SeqSets[Process]) -> None:
         """Note the jobs of another keeper that are unknown here. Only its first record counts."""
-        if self.obstacle and keeper not in self._compared:
+        if self.unready_reason and keeper not in self._compared:
             self._compared.add(keeper)
             self._wanted.merge((stream, seqs.ranges()) for stream, seqs in lacking.items())
 
@@ -55,11 +55,13 @@ class FirstCopy:
         # This has no time limit, because a keeper that does not answer may have the only copies.
         if self.uncompared:
             names = ", ".join(each.name for each in self.uncompared)
-            self.obstacle = f"has yet to be compared with {names}"
+            self.unready_reason = f"has yet to be compared with {names}"
         elif count and now < self._progress_at + STALLED_S:
-            self.obstacle = f"has {count:,} jobs on other keepers that are still being copied"
+            self.unready_reason = (
+                f"has jobs on other keepers that are still being copied ({count:,} left)"
+            )
         else:
-            self.obstacle = ""
+            self.unready_reason = ""
             self._wanted.clear()
             return count
         return 0

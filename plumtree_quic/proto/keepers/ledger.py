@@ -51,8 +51,8 @@ class Ledger:
         unreported: the expired messages whose report may still be held back by a rate limit. They
             are saved as pending, so that they expire again if the keeper crashes before then.
         confirmed: messages that a named keeper has confirmed, so they cannot be lost here.
-        declared_by_publisher: other publishers' messages that those list if they fail, as their
-            signed bundles declare.
+        declared_by_publisher: messages whose signed bundle says that their publisher keeps them for
+            this group. It lists those that fail, so they are not lost.
         has_keeper_with_publishers: whether a live named keeper declares the group with
             `publishers`, and this node does not. That keeper reports failed jobs and the lack of
             replicas.

@@ -13,7 +13,7 @@ from tests.rigs.private import virtual
 pytestmark = pytest.mark.slow
 
 COUNT = 20
-COPYING = f"group 'g' has {COUNT} jobs on other keepers that are still being copied"
+COPYING = f"group 'g' has jobs on other keepers that are still being copied ({COUNT} left)"
 
 
 async def with_jobs(net, names="abc"):
@@ -70,7 +70,7 @@ async def test_keeper_that_cannot_copy_becomes_ready_and_says_so(caplog):
         vault = await with_jobs(net)
         keeper = await vault.keeper("a", stalled_disk())
         assert 30 <= await seconds_until_ready(keeper) < 35
-        assert any(f"could not copy {COUNT} jobs" in at for at in logged(caplog, "group.unserved"))
+        assert f"({COUNT} left)" in logged(caplog, "group.uncopied")[0]
         assert "that this one has not copied" in problems(keeper)
 
 
