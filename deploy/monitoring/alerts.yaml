@@ -270,7 +270,7 @@ groups:
         annotations:
           runbook: docs/monitoring.md#plumtreejobsunconfirmed
           summary: "The keepers are not confirming the jobs of {{ $labels.instance }} for group {{ $labels.group }}"
-          description: "`plumtree-quic status` on that publisher gives each keeper's reason."
+          description: "`plumtree-quic status` on that publisher gives the reasons."
       - alert: PlumtreeJobsRefused
         expr: plumtree:jobs_refused:increase5m > 0
         labels: {severity: warning}

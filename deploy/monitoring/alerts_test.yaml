@@ -366,7 +366,7 @@ tests:
             exp_annotations:
               runbook: docs/monitoring.md#plumtreejobsunconfirmed
               summary: "The keepers are not confirming the jobs of web1 for group billing"
-              description: "`plumtree-quic status` on that publisher gives each keeper's reason."
+              description: "`plumtree-quic status` on that publisher gives the reasons."
       - eval_time: 3m
         alertname: PlumtreeJobsUnconfirmed
         exp_alerts: []

@@ -26,7 +26,10 @@ def status(node: Node) -> dict[str, Any]:
         "subscribers": _format_calls(calls.subscribers(node), "name", "group"),
         "handlers": _format_calls(calls.handlers(node), "name"),
         "requests": _format_calls(calls.requests(node), "name"),
-        "confirmations": _format_calls(calls.confirmations(node), "name"),
+        "confirmations": [
+            {"name": each.name, "confirmed": each.confirmed, "unconfirmed": each.unconfirmed}
+            for each in ApplicationStatus(node).confirmations()
+        ],
         "private_topics": list(application.policy().private_topics),
         "loss_alarms": application.loss_alarms(),
         "groups": [attrs.asdict(group) for group in application.groups()],

@@ -15,6 +15,7 @@ _GROUP = (
     "group {name}: replicas {replicas}, backlog {backlog:,} (oldest {oldest_s:.1f} s), "
     "handled here {handled:,}, dropped {total:,}"
 )
+_CONFIRMATIONS = "kept_by for group {name}: confirmed {confirmed:,}, unconfirmed {unconfirmed:,}"
 _MAP = "map {name}: keys {keys:,}, bytes {bytes:,}, writers {writers}"
 _MAX_FULL_ROWS = 101  # 100 names and "(other)"
 _BUSIEST_ROWS = 20
@@ -39,7 +40,8 @@ def application_lines(response: dict[str, Any]) -> Iterator[Text]:
         yield Text(f"keeping messages for group {name}: {counts}")
     yield from _handler_lines("handler", response.get("handlers", ()))
     yield from _handler_lines("requests to", response.get("requests", ()))
-    yield from _handler_lines("kept_by for group", response.get("confirmations", ()))
+    for row in response.get("confirmations", ()):
+        yield Text(_CONFIRMATIONS.format(**row), style="yellow" if row["unconfirmed"] else "")
     for shared in response.get("maps", ()):
         line = _MAP.format(**shared)
         yield Text(line if shared["is_ready"] else f"{line} (not loaded yet)")

@@ -97,11 +97,13 @@ class ConfirmationMonitor:
 
     def issues(self, now: float) -> list[CallbackIssue]:
         """Return the problems for `Node.health`. Thread-safe."""
-        return [
-            CallbackIssue(f"group {name!r}", problem=f"has unconfirmed jobs: {group.reason}")
-            for name, group in self._groups.copy().items()
-            if group.is_failing(now)
-        ]
+        issues = []
+        for name, group in self._groups.copy().items():
+            if group.is_failing(now):
+                age_s = max(0.0, now - group.unconfirmed_at)
+                problem = f"has unconfirmed jobs, most recently {age_s:.0f} s ago: {group.reason}"
+                issues.append(CallbackIssue(f"group {name!r}", problem=problem))
+        return issues
 
     def stats(self, now: float) -> list[ConfirmationStats]:
         """Return a copy of each group's counters. Thread-safe."""

@@ -25,7 +25,9 @@ def test_calls_must_begin_30_s_apart(monitor):
     monitor.begin("g", 29).on_failed("down", 100)
     assert problems(monitor, 100) == []
     fail(monitor, 30, reason="full")
-    assert problems(monitor, 100) == ["group 'g' has unconfirmed jobs: full"]
+    assert problems(monitor, 100) == [
+        "group 'g' has unconfirmed jobs, most recently 69 s ago: full"
+    ]
 
 
 def test_state_ends_five_minutes_after_the_last_call_and_returns_with_the_next(monitor):
@@ -63,7 +65,7 @@ def test_confirmation_for_another_group_hides_nothing(monitor):
     fail(monitor, 0)
     monitor.begin("other", 10).on_confirmed(11)
     fail(monitor, 30)
-    assert problems(monitor, 31) == ["group 'g' has unconfirmed jobs: down"]
+    assert problems(monitor, 31) == ["group 'g' has unconfirmed jobs, most recently 0 s ago: down"]
 
 
 def test_number_of_names_is_bounded(monitor):

@@ -52,8 +52,9 @@ async def test_publisher_is_degraded_until_the_keepers_confirm_again(end):
             assert problems(web) == ""
             tasks.create_task(charge(vault, end))
             await asyncio.sleep(31)
-        assert problems(web) == (
-            "group 'g' has unconfirmed jobs: keeper#a: the job has not reached its disk yet; "
+        assert problems(web).startswith("group 'g' has unconfirmed jobs")
+        assert problems(web).endswith(
+            "s ago: keeper#a: the job has not reached its disk yet; "
             "keeper#b: the job has not reached its disk yet"
         )
         assert (web.health().status, web.readiness()) == (HealthStatus.DEGRADED, ())
@@ -72,7 +73,7 @@ async def test_status_and_live_page_show_both_outcomes():
         await vault.confirm(2)
         assert await vault.refusal(copies=3)
         lines = [each.plain for each in application_lines(reports.status(vault.web))]
-        assert "kept_by for group g: calls 3, failed 1 (unconfirmed 1)" in lines
+        assert "kept_by for group g: confirmed 2, unconfirmed 1" in lines
         (row,) = recorder.view(1.0)["confirmations"]
         assert (row["confirmed"], row["unconfirmed"], row["p99_ms"]) == (2, 1, 5_000)
         assert b'kept_by_duration_seconds_count{group="g"} 3.0' in render(vault.web)[0]
@@ -86,7 +87,7 @@ async def test_jobs_whose_headers_are_too_large_are_unconfirmed():
             receipt = await vault.web.broadcast(b"0", "orders", headers={"a": "x" * 950})
             assert "a retry adds its own" in await vault.refusal(receipt)
             await asyncio.sleep(31)
-        assert "has unconfirmed jobs: a job's headers are" in problems(vault.web)
+        assert "s ago: a job's headers are" in problems(vault.web)
         await asyncio.sleep(270)
         assert problems(vault.web) == ""
 
