@@ -292,3 +292,24 @@ def test_restart_of_a_keeper_repeats_only_a_refused_job(is_refused, has_restarte
         story.end(KEEPERS[0], 25.0, is_graceful=True, back_at=26.0)
     story.call("worker#2", sent, 41.0)
     assert ("once in a group" not in story.violated) == is_excused
+
+
+@pytest.mark.parametrize(
+    ("name", "outcomes", "sampled_at", "reason", "is_excused"),
+    [
+        ("api-1", ["ok", "NotCovered"], 300.0, "has unconfirmed jobs", True),
+        ("api-1", ["ok", "NotCovered"], 303.0, "has unconfirmed jobs", False),
+        ("api-1", ["ok", "NotCovered"], 300.0, "has failed jobs", False),
+        ("api-1", ["NotCovered", "ok"], 300.0, "has unconfirmed jobs", False),
+        ("reader-1", ["ok", "NotCovered"], 300.0, "has unconfirmed jobs", False),
+    ],
+)
+def test_publisher_stays_degraded_only_for_five_minutes_after_an_unconfirmed_call(
+    name, outcomes, sampled_at, reason, is_excused
+):
+    story = Story("", "reader-1")
+    for at, outcome in enumerate(outcomes, 1):
+        sent = story.publish(at - 0.5)
+        story.history.kept_by[sent] = Confirmation(sent, 10.0, outcome, True, ended_at=at)
+    sample = HealthSample(story[name], sampled_at, (reason,))
+    assert any(exemptions.last_jobs_were_unconfirmed(story.history, sample, reason)) == is_excused

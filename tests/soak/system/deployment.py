@@ -261,7 +261,9 @@ class Deployment:
 
     def _has_joined(self, node):
         # A node that is cut off becomes ready on its own, but its messages would reach nobody.
-        return not node.readiness() and (node.id.name in (HUB, WITNESS) or WITNESS in _alive(node))
+        # As for `Node.ready`, a keeper may still be copying. It must have finished by the end.
+        is_ready = not node._lifecycle.readiness()
+        return is_ready and (node.id.name in (HUB, WITNESS) or WITNESS in _alive(node))
 
     async def stop(self, process, drained_s=None):
         """Stop a node gracefully, after it has been drained for `drained_s` if that is given."""
@@ -311,8 +313,10 @@ class Deployment:
     def sample_health(self, *, is_final):
         for process, node in self.nodes.items():
             if process.is_serving and process.role != "spy":
-                sample = HealthSample(process, self.now(), node.health().reasons, is_final)
-                self.history.health.append(sample)
+                reasons = node.health().reasons
+                if is_final:
+                    reasons += node._lifecycle.groups.keeper_readiness()
+                self.history.health.append(HealthSample(process, self.now(), reasons, is_final))
 
     def _inspect(self, process):
         for inspect in self.before_end:

@@ -1162,6 +1162,18 @@ def job_has_just_failed(history, sample, reason):
 
 
 @excuses("health")
+def last_jobs_were_unconfirmed(history, sample, reason):
+    """No later call shows that the keepers work. Manual: monitoring.md#plumtreejobsunconfirmed."""
+    calls = [each for each in history.kept_by.values() if each.sent.publisher is sample.process]
+    ended = [each for each in calls if each.ended_at <= sample.at]
+    last = max(ended, key=lambda each: each.ended_at, default=None)
+    if "has unconfirmed jobs" in reason and last and last.outcome == "NotCovered":
+        event = Event("no confirmation", [sample.process.name], last.ended_at, last.ended_at + 300)
+        if event.overlaps(sample.at, sample.at):
+            yield event
+
+
+@excuses("health")
 def member_was_not_replaced(history, sample, reason):
     """Fewer replicas of an identity run than before a crash, so one is still missing.
 
