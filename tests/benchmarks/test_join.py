@@ -13,7 +13,9 @@ def test_joiner_verifies_running_and_passive_members(tmp_path):
     assert result["handlers"] == 24 * 200
     assert result["running_members"] < 24
     assert result["known_when_ready"] == 24
-    assert result["stats"]["keys_chains_checked"] == 25  # including its own
+    # It checks its own chain only once a peer has sent its record back.
+    assert result["stats"]["keys_chains_checked"] in (24, 25)
+    assert result["stats"]["keys_signatures_checked"] >= 2 * 24  # a record and an update each
     assert result["stats"]["streams"] == 24
     assert 0 < result["pause_cpu_s"] < result["total_cpu_s"]
 

@@ -3,8 +3,7 @@
 import pytest
 
 from plumtree_quic import NodeId, wire
-from plumtree_quic.node.groups.history import _declared_topics
-from plumtree_quic.wire.keepers import pack_declarations
+from plumtree_quic.wire.keepers import declared_topics, pack_declarations
 from plumtree_quic.wire.values import pack
 from tests.rigs.wire_examples import KEY_A
 from tests.wire.test_sealed import KEYS, LARGEST_HEADER
@@ -30,11 +29,11 @@ def test_declarations_are_omitted_only_if_they_do_not_fit(fields):
 
 
 def test_replica_finds_the_topics_of_its_group():
-    assert _declared_topics(DECLARATIONS, "g", BILLING) == {1, 2}
+    assert declared_topics(DECLARATIONS, "g", BILLING) == {1, 2}
 
 
 @pytest.mark.parametrize(
     "data", [b"\xc1", pack([1]), pack([["g", "/**", b"\0"]]), pack([["g", ["", "***/["], b"\0"]])]
 )
 def test_malformed_declarations_cover_nothing(data):
-    assert not _declared_topics(data, "g", BILLING)
+    assert not declared_topics(data, "g", BILLING)
