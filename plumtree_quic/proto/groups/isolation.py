@@ -63,6 +63,10 @@ class Isolation:
         self._end_pause(MAX_PAUSE_S, now)
         return now >= self._turn_ends_at
 
+    def blocks(self, group: Participant) -> bool:
+        """Whether a group may start nothing, because a suspect is announced as running alone."""
+        return self.alone is group or (self.alone is not None and self.is_enabled)
+
     def on_suspect_finished(self, now: float) -> None:
         """End the pause early if the next suspect would have too little time alone."""
         self._end_pause(DRAIN_S, now)
