@@ -2,7 +2,7 @@
 
     python group_member.py NAME SEED [KEEPERS]     (with the files of a `Site` in this directory)
 
-KEEPERS makes the group durable, which needs 0.4.0.
+KEEPERS makes the group durable, which needs 0.4.0. If the file "keyless" exists, it has no key.
 
 It appends the start and the end of each call to the file "calls", which all replicas share.
 Commands on stdin:
@@ -24,7 +24,7 @@ TOPICS = ("orders", "pay.eu")
 SLOW_S = 0.5
 
 
-async def main(name: str, seed: str, keepers: str = "") -> None:
+async def main(name: str, seed: str, keepers: str = "", *, is_keyless: bool) -> None:
     loop, lines = asyncio.get_running_loop(), asyncio.StreamReader()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
     calls = os.open("calls", os.O_WRONLY | os.O_APPEND)
@@ -32,17 +32,11 @@ async def main(name: str, seed: str, keepers: str = "") -> None:
     config = PlumtreeConfig.lan(max_message_size=1 << 20)
     node = Node(quic, config, listen="127.0.0.1:0", seeds=[seed], policy="policy.toml")
     durability = {"durable": True, "keepers": keepers} if keepers else {}
+    order = {"order": "fifo", "key": lambda message: message.headers["key"]}
+    options = durability | ({} if is_keyless else order)
     work_s = SLOW_S
 
-    @node.subscriber(
-        TOPICS,
-        group="billing",
-        replicas="/node/replica-*",
-        order="fifo",
-        concurrency=2,
-        key=lambda message: message.headers["key"],
-        **durability,
-    )
+    @node.subscriber(TOPICS, group="billing", replicas="/node/replica-*", concurrency=2, **options)
     async def bill(message):
         os.write(calls, f"start {int(message.payload)} {name}\n".encode())
         await asyncio.sleep(work_s)
@@ -61,4 +55,4 @@ async def main(name: str, seed: str, keepers: str = "") -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(main(*sys.argv[1:]))
+    asyncio.run(main(*sys.argv[1:], is_keyless=os.path.exists("keyless")))

@@ -5,6 +5,7 @@ import sys
 
 import pytest
 
+from plumtree_quic.proto.groups.ownership import owner_of
 from tests.compat.conftest import HERE, since
 from tests.compat.group_member import SLOW_S, TOPICS
 from tests.compat.test_private_topics import Member
@@ -123,3 +124,27 @@ async def test_group_survives_joins_a_graceful_leave_and_a_crash(
     # Only the crashed replica's calls may be repeated.
     surviving = [number for number, name in shop.calls("start") if name != b]
     assert len(surviving) == len(set(surviving))
+
+
+@pytest.mark.slow
+@since("0.3.0", ci=["0.3.0"])
+async def test_only_current_replicas_take_the_jobs_of_a_hung_one(shop, released, current):
+    (shop.folder / "keyless").touch()
+    old, hung, free = REPLICAS
+    for name, environ in zip(REPLICAS, (released, current, current), strict=True):
+        await shop.start(name, environ)
+    for name, seconds in {old: 0.002, hung: 3_600, free: 0.002}.items():
+        shop.replicas[name].send("work", seconds)
+        await shop.replicas[name].stats()
+    node_ids = [each.node_id for each in shop.publisher.members() if each.node_id.name in REPLICAS]
+    owners = {}
+    for number in range(BATCH):
+        receipt = await shop.publisher.broadcast(b"%d" % number, TOPICS[number % 2])
+        key = f"{shop.publisher.id}/{receipt.id.epoch}/{receipt.id.seq}".encode()
+        owners[number] = owner_of(key, node_ids).name
+    await until(lambda: len(shop.calls("end")) == BATCH - 2)
+    assert sorted(number for number, _ in shop.calls("start")) == list(range(BATCH))
+    moves = {(owners[number], name) for number, name in shop.calls("start")}
+    assert moves == {(old, old), (hung, hung), (hung, free), (free, free)}
+    for replica in shop.replicas.values():
+        assert await replica.stats("strikes", "links_down_protocol_error", "errors") == [0] * 3

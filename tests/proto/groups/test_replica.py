@@ -369,13 +369,19 @@ REPORT = Report(
     stop_rank=2,
     takes_spares=True,
     stranded=ROWS,
+    borrows=True,
+    is_overloaded=True,
+    free_slots=3,
+    seen=7,
+    lent=(Running(bytes(8), STREAM, 9, True),),
 )
 
 
 @pytest.mark.parametrize("stop_rank", [0, 2])
 @pytest.mark.parametrize("stranded", [(), ROWS])
-def test_report_round_trips(stop_rank, stranded):
-    report = attrs.evolve(REPORT, stop_rank=stop_rank, stranded=stranded)
+@pytest.mark.parametrize("loans", [{}, {"free_slots": 0, "seen": 0, "lent": ()}])
+def test_report_round_trips(stop_rank, stranded, loans):
+    report = attrs.evolve(REPORT, stop_rank=stop_rank, stranded=stranded, **loans)
     assert read_report(pack_report(report)) == report
 
 
