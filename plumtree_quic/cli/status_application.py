@@ -15,6 +15,7 @@ _GROUP = (
     "group {name}: replicas {replicas}, backlog {backlog:,} (oldest {oldest_s:.1f} s), "
     "handled here {handled:,}, dropped {total:,}"
 )
+_OPTIONAL_GROUP_COUNTS = {"lent": "lent", "borrowed": "borrowed", "retrying": "waiting for a retry"}
 _CONFIRMATIONS = "kept_by for group {name}: confirmed {confirmed:,}, unconfirmed {unconfirmed:,}"
 _MAP = "map {name}: keys {keys:,}, bytes {bytes:,}, writers {writers}"
 _MAX_FULL_ROWS = 101  # 100 names and "(other)"
@@ -30,6 +31,9 @@ def application_lines(response: dict[str, Any]) -> Iterator[Text]:
     kept_groups = {group["name"]: group for group in response.get("kept_groups", ())}
     for group in response.get("groups", ()):
         line = _GROUP.format(**group, total=sum(group["dropped"].values()))
+        for key, label in _OPTIONAL_GROUP_COUNTS.items():
+            if count := group.get(key):
+                line += f", {label} {count:,}"
         yield Text(f"{line} (durable)" if group.get("is_durable") else line)
         rows = [row for row in subscribers if row["group"] == group["name"]]
         yield from _call_lines("  subscriber", rows)

@@ -14,7 +14,7 @@ from plumtree_quic import ConfigError, PlumtreeConfig, RemoteError
 from plumtree_quic.admin.application import MAX_ROWS
 from plumtree_quic.admin.http import HttpServer
 from plumtree_quic.node.application import ApplicationStatus
-from plumtree_quic.observe.application import KeptGroupStats
+from plumtree_quic.observe.application import GroupStats, KeptGroupStats
 from tests.rigs.browser import CHROMIUM, browser
 from tests.rigs.failed_jobs import broken_replica, declaring, fail_jobs
 from tests.rigs.incident import incident
@@ -44,6 +44,13 @@ ONE_FAILED = """(() => {
     const box = text.getBoundingClientRect();
     return box.left < graph.left || box.right > graph.right;
   }).map((text) => text.textContent);
+})()"""
+# Stops polling, and draws the groups as release 0.8.0 reports them.
+WITHOUT_LENDING_FIELDS = """(() => {
+  refresh = async () => {};
+  view.groups = view.groups.map(({ lent, borrowed, retrying, ...older }) => older);
+  draw();
+  return true;
 })()"""
 SCROLLS_SIDEWAYS = """[...document.querySelectorAll("#application .scroll")]
   .some((panel) => panel.scrollWidth > panel.clientWidth)"""
@@ -321,6 +328,33 @@ async def test_keeper_shows_refused_and_uncopied_jobs_and_missing_keepers(
             "1 keeper missing",
         ]
         assert (await tab.value(SCROLLS_SIDEWAYS), tab.problems) == (False, [])
+        await server.close()
+
+
+async def test_group_shows_loans_and_retries_unless_they_are_zero_or_missing(
+    pki, tmp_path, monkeypatch, screenshots
+):
+    groups = [
+        GroupStats("busy", 2, 0, 0.0, 5, 0, {}, lent=1200, borrowed=3, retrying=2),
+        GroupStats("calm", 2, 0, 0.0, 5, 0, {}),
+    ]
+    monkeypatch.setattr(ApplicationStatus, "groups", lambda _self: groups)
+    async with make_node(pki, "worker") as worker, browser(tmp_path / "profile") as tab:
+        server = HttpServer(worker, "127.0.0.1:0")
+        await server.start()
+        await tab.show(f"http://{server.address}/", width=360)
+        await tab.wait_for("byId('subscribers').innerText.includes('group busy')")
+        await tab.screenshot(screenshots / "page-360-lending.png")
+        plain = "2 replicas · 5 handled here"
+        assert await texts(tab, "#subscribers .note") == [
+            f"{plain} · 1,200 lent · 3 borrowed · 2 waiting for a retry",
+            plain,
+        ]
+        assert await tab.value(SCROLLS_SIDEWAYS) is False
+
+        await tab.value(WITHOUT_LENDING_FIELDS)
+        assert await texts(tab, "#subscribers .note") == [plain, plain]
+        assert tab.problems == []
         await server.close()
 
 

@@ -302,6 +302,9 @@ function groupEntry(name) {
   const facts = [
     plural(replicas, "replica"),
     group && `${number(group.handled)} handled here`,
+    group?.lent && `${number(group.lent)} lent`,
+    group?.borrowed && `${number(group.borrowed)} borrowed`,
+    group?.retrying && `${number(group.retrying)} waiting for a retry`,
     group?.backlog && `oldest message ${number(group.oldest_s, 1)} s`,
     kept && `keeping ${plural(kept.pending, "message")}`,
     kept?.oldest_s >= 1 && `oldest kept for ${duration(kept.oldest_s)}`,
