@@ -1,7 +1,6 @@
 """In a group without keys, free replicas take the jobs that wait for a busy one."""
 
 import asyncio
-import itertools
 import time
 
 import pytest
@@ -258,42 +257,40 @@ async def test_jobs_that_no_free_replica_may_read_do_not_hold_up_the_others(tmp_
 
 
 @virtual
-async def test_poison_message_is_given_up_after_three_crashes_also_if_it_is_borrowed():
+async def test_crashes_of_borrowers_count_toward_giving_up_a_poison_message():
     async with cluster(1) as net:
-        handled, workers, crashed = [], [], asyncio.Queue()
-        letters, numbers = net[0].subscribe("failed"), itertools.count()
+        handled, crashed = [], asyncio.Queue()
+        letters = net[0].subscribe("failed")
 
         async def work(worker, message):
-            await asyncio.sleep(1.0)
-            if message.payload == b"015":
+            if message.payload == sent[-1]:
                 net.crash(worker.node)
-                crashed.put_nowait(worker)
+                crashed.put_nowait(worker.node.id.instance)
                 await asyncio.Event().wait()
 
-        async def add(**options):
-            options |= {"handled": handled, "dead_letter": "failed", "work": work}
-            workers.append(await start(net, f"w#{next(numbers)}", **options))
-
-        await add(is_open=False)
-        sent = await publish(net[0], 16)
-        for _ in range(3):
-            await add()
-            await asyncio.wait_for(crashed.get(), 100.0)
-            if len(workers) == 3:  # a suspect is not lent, so its owner must go on
-                workers[0].gate.set()
-        await add()
-        assert [each.payload for each in await take_all(letters, 100.0)] == [b"015"]
-        assert crashed.empty()
-        assert sorted(set(handled)) == sent[:-1]
+        owner, borrower, sent = await borrow_one(net, handled=handled, dead_letter="failed")
+        owner.work = borrower.work = work
+        borrower.gate.set()
+        for _ in range(2):
+            assert await asyncio.wait_for(crashed.get(), 100.0) == "2"
+            await asyncio.sleep(30.0)
+            node = net.node("w#2")
+            Worker(node, work=work, handled=handled, dead_letter="failed")
+            await node.start()
+        await asyncio.sleep(30.0)
+        assert crashed.empty()  # a suspect is not lent
+        owner.gate.set()
+        assert [each.payload for each in await take_all(letters, 100.0)] == sent[-1:]
+        assert (crashed.qsize(), sorted(set(handled))) == (1, sent[:-1])
 
 
 # --- shutdowns and crashes ------------------------------------------------------------------------
 
 
-async def borrow_one(net, config=None):
+async def borrow_one(net, config=None, **options):
     """Return an owner and a borrower, which are each in a call with one of the owner's jobs."""
-    owner = await start(net, "w#1", is_open=False)
-    borrower = await start(net, "w#2", config=config)
+    owner = await start(net, "w#1", is_open=False, **options)
+    borrower = await start(net, "w#2", config=config, **options)
     sent = []
     while not borrower.group.stats().borrowed:
         borrower.gate.set()
