@@ -41,6 +41,7 @@ import attrs
 from benchmarks.cleanup import clean_exit
 from benchmarks.compare import __main__ as broadcasts
 from benchmarks.compare import report
+from benchmarks.compare.replicas import POLL_INTERVAL_S, count_calls, roles_for, wait_until_handled
 from benchmarks.compare.run import (
     DELIVERY_TIMEOUT_S,
     Case,
@@ -59,7 +60,6 @@ from benchmarks.compare.run import (
 
 SIZE = 100
 WORK_S = 0.01
-POLL_INTERVAL_S = 0.2
 # CPU time counts for this long after the last call, to include acknowledgments and the keeper's
 # saving of its position, which happens once a second.
 TAIL_S = 1.5
@@ -147,34 +147,6 @@ def configure_keepers(system: System, options: argparse.Namespace) -> System:
     )
     store_options = {"synchronous": options.synchronous, "messages_max": max(100_000, jobs)}
     return with_options(system, store_options=store_options)
-
-
-def roles_for(replicas: int) -> dict[str, str]:
-    return {"publisher": "publisher"} | {f"replica{n}": "replica" for n in range(replicas)}
-
-
-async def count_calls(count: int, replicas: list[Process]) -> int:
-    counted = [await each.call("arrived", within_s=0) for each in replicas]
-    return sum(count - each["lost"] + each["twice"] for each in counted)
-
-
-async def wait_until_handled(count: int, cluster: Cluster) -> None:
-    """Wait until every message is handled, or no call was made for DELIVERY_TIMEOUT_S."""
-    replicas = cluster.members[1:]
-    calls = 0
-    progress_at = time.monotonic()
-    while time.monotonic() < progress_at + DELIVERY_TIMEOUT_S:
-        await asyncio.sleep(POLL_INTERVAL_S)
-        previous = calls
-        calls = await count_calls(count, replicas)
-        if calls == previous:
-            continue
-        progress_at = time.monotonic()
-        # Duplicates also count as calls, so the total alone does not prove completion.
-        if calls >= count:
-            handled = [await cluster.times(each) for each in replicas]
-            if all(map(any, zip(*handled, strict=True))):
-                return
 
 
 async def measure(

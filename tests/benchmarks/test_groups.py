@@ -7,7 +7,7 @@ import time
 import pytest
 
 from benchmarks import groups
-from benchmarks.compare import member, report, run
+from benchmarks.compare import member, replicas, report, run
 
 
 def configured(name, *arguments):
@@ -75,11 +75,11 @@ class ScriptedCluster:
 
 
 async def test_duplicate_does_not_end_a_turn_early(monkeypatch):
-    monkeypatch.setattr(groups, "POLL_INTERVAL_S", 0)
+    monkeypatch.setattr(replicas, "POLL_INTERVAL_S", 0)
     monkeypatch.setattr(groups, "TAIL_S", 0)
     due = array.array("d", [time.monotonic()] * 2)
     cluster = ScriptedCluster()
-    await groups.wait_until_handled(2, cluster)
+    await replicas.wait_until_handled(2, cluster)
     result = await groups.measure(cluster, due, 0.0)
     assert (result.lost, result.twice) == (0, 1)
 
