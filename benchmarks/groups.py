@@ -6,6 +6,7 @@
     python -m benchmarks.groups --replicas 3 --concurrency 10 --messages 2500 --rate 500 --backlog 0
     python -m benchmarks.groups --keepers confirm --messages 10000 --concurrency 100 --replicas 0 1
     python -m benchmarks.groups --keepers refill --backlog 99000
+    python -m benchmarks.groups --waits --baseline ../old     about six minutes
 
 One process publishes messages of 100 B, and each replica's function waits 10 ms. CPU is per
 message, over all processes, including the NATS server. Core NATS keeps no copy of a message that it
@@ -26,6 +27,13 @@ With --keepers, three named keepers have the stores, and the publisher has none:
     refill   No replica runs. The backlog is published one job at a time, each followed by a message
              on another topic. Then the publisher stops, and one keeper is killed and restarted
              without its store. Once it has refilled, the keepers idle for five minutes.
+
+With --waits, p50 and p99 are waiting times, from when a job was due to the start of its first call.
+Four replicas with one slot each get Poisson arrivals at 70% of their total capacity, and durations
+are exponential with a mean of 100 ms. In the second workload, one replica is ten times slower. All
+systems get the same jobs in a round. JetStream's replicas share one pull consumer, and fetch one
+message per free slot. Jobs that have not started 5 s after the last one was due return at once.
+They are counted, and a percentile above 5 s is then a lower bound.
 """
 
 import argparse
@@ -38,6 +46,7 @@ from functools import partial
 
 import attrs
 
+from benchmarks import waits
 from benchmarks.cleanup import clean_exit
 from benchmarks.compare import __main__ as broadcasts
 from benchmarks.compare import report
@@ -122,6 +131,12 @@ KEEPER_SYSTEMS = {
     ),
 }
 KEEPER_RUNS = {"confirm": list(KEEPER_SYSTEMS), "refill": ["plumtree-keepers"]}
+WAITS_DEFAULTS = {
+    "systems": ["plumtree-turbo", "jetstream"],
+    "against": "jetstream",
+    "replicas": [4],
+    "messages": 400,
+}
 
 
 def configure(system: System, options: argparse.Namespace) -> System:
@@ -317,6 +332,15 @@ async def compare_keepers(options: argparse.Namespace) -> None:
         output.add(f"{case}, in flight: {options.in_flight}, replicas: {replicas}", turns)
 
 
+async def compare_waits(options: argparse.Namespace) -> None:
+    chosen = report.select(SYSTEMS, options)
+    systems = {
+        name: with_options(configure(system, options), no_prefetch=True)
+        for name, system in chosen.items()
+    }
+    await waits.compare(systems, report.Report(options, RIVALS), options)
+
+
 async def compare(options: argparse.Namespace) -> None:
     output = report.Report(options, RIVALS)
     chosen = report.select(SYSTEMS, options)
@@ -348,7 +372,10 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
     report.add_choices(parser, "--systems", SYSTEMS | KEEPER_SYSTEMS, DEFAULT_SYSTEMS)
     report.add_options(parser, against="nats", repeats=3)
     add = parser.add_argument
-    add("--keepers", choices=KEEPER_RUNS, help="measure named keepers instead")
+    modes = parser.add_mutually_exclusive_group()
+    modes.add_argument("--keepers", choices=KEEPER_RUNS, help="measure named keepers instead")
+    modes.add_argument("--waits", action="store_true", help="measure waiting times instead")
+    add("--seed", type=int, default=1, help="of the jobs, with --waits (default: %(default)s)")
     add("--in-flight", type=report.positive, default=IN_FLIGHT, help="with --keepers confirm")
     add("--replicas", type=int, nargs="+", default=[1, 3])
     add("--concurrency", type=report.positive, default=1)
@@ -363,6 +390,8 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
         help="with full, SQLite waits for fsync, and so does JetStream with --keepers",
     )
     parser.set_defaults(systems=None)
+    if parser.parse_args(arguments).waits:
+        parser.set_defaults(**WAITS_DEFAULTS)
     options = parser.parse_args(arguments)
     known = KEEPER_RUNS.get(options.keepers, SYSTEMS)
     if options.systems is None:
@@ -372,6 +401,8 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
     fewest = 0 if options.keepers else 1
     if min(options.replicas) < fewest:
         parser.error(f"argument --replicas: {min(options.replicas)} is less than {fewest}")
+    if options.waits and options.rate:
+        parser.error("argument --rate: not allowed with argument --waits")
     if options.backlog < 0:
         parser.error(f"argument --backlog: {options.backlog} is negative")
     return options
@@ -380,4 +411,9 @@ def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
 if __name__ == "__main__":
     with clean_exit():
         parsed = parse_arguments()
-        asyncio.run(compare_keepers(parsed) if parsed.keepers else compare(parsed))
+        if parsed.keepers:
+            asyncio.run(compare_keepers(parsed))
+        elif parsed.waits:
+            asyncio.run(compare_waits(parsed))
+        else:
+            asyncio.run(compare(parsed))

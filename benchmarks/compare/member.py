@@ -22,6 +22,8 @@ from typing import Any
 
 # Each message starts with its sequence number.
 NUMBER_BYTES = 4
+# In a job with its own duration, that follows the number, in seconds.
+DURATION = struct.Struct("!d")
 # Messages per call, for a system with the option "batch".
 BATCH_SIZE = 1_000
 TFD_TIMER_ABSTIME = 1
@@ -47,6 +49,22 @@ class Arrivals:
         self.left -= 1
         if not self.left:
             self._loop.call_soon_threadsafe(self.complete.set)
+
+
+class Jobs:
+    """Runs a replica's jobs of one turn, each for the duration that its payload gives."""
+
+    def __init__(self, count: int, slowness: float, cutoff_at: float) -> None:
+        self.starts = Arrivals(count)
+        self._slowness = slowness
+        self._cutoff_at = cutoff_at
+
+    async def run(self, payload: bytes) -> None:
+        """Record the job's start and wait. After the cutoff, return at once to drain a backlog."""
+        self.starts.on_message(payload)
+        if time.monotonic() < self._cutoff_at:
+            (duration_s,) = DURATION.unpack_from(payload, NUMBER_BYTES)
+            await asyncio.sleep(duration_s * self._slowness)
 
 
 class Timer:
@@ -170,6 +188,27 @@ async def publish_confirmed(
     return array.array("d", (confirmed_at[each] - since[each] for each in payloads))
 
 
+async def publish_jobs(
+    send: Callable[[bytes], Awaitable[object]], jobs: list[tuple[float, float]], size: int
+) -> array.array:
+    """Publish jobs, each given as its offset from now and its duration. Return the due times.
+
+    No job waits for the acknowledgment of an earlier one.
+    """
+    payloads = [
+        payload[:NUMBER_BYTES] + DURATION.pack(duration_s) + payload[NUMBER_BYTES + DURATION.size :]
+        for payload, (_, duration_s) in zip(make_payloads(len(jobs), size), jobs, strict=True)
+    ]
+    started_at = time.monotonic()
+    due = array.array("d", (started_at + offset_s for offset_s, _ in jobs))
+    with contextlib.closing(Timer()) as timer:
+        async with asyncio.TaskGroup() as tasks:
+            for payload, due_at in zip(payloads, due, strict=True):
+                await timer.sleep_until(due_at)
+                tasks.create_task(send(payload))
+    return due
+
+
 async def publish_batches(
     send_many: Callable[[list[bytes]], Awaitable[object]], payloads: list[bytes]
 ) -> array.array:
@@ -226,11 +265,21 @@ async def main(system: str, role: str, options: dict[str, Any]) -> None:
     """Run commands from `run.py` or `requests.py` on the system's `Member`."""
     # A replica that starts with a backlog receives messages before its first command.
     arrivals = Arrivals(options.get("expect", 0))
+    jobs: Jobs | None = None
 
     def on_message(payload: bytes) -> None:
         arrivals.on_message(payload)
 
-    member = importlib.import_module(f"systems.{system}").Member(role, options, on_message)
+    async def work(payload: bytes) -> None:
+        if jobs is None:
+            await asyncio.sleep(options["work_s"])
+        else:
+            await jobs.run(payload)
+        arrivals.on_message(payload)
+
+    # A replica awaits its callback, and every other role calls it.
+    callback = work if role == "replica" else on_message
+    member = importlib.import_module(f"systems.{system}").Member(role, options, callback)
     reply(address=await member.start())
     times = arrivals.at
     payloads: list[bytes] = []
@@ -249,6 +298,11 @@ async def main(system: str, role: str, options: dict[str, Any]) -> None:
                 arrivals = Arrivals(command["count"])
                 times = arrivals.at
                 reply(expecting=True)
+            case "expect_jobs":
+                jobs = Jobs(**command)
+                arrivals = Arrivals(command["count"])
+                times = arrivals.at
+                reply(expecting=True)
             case "arrived":
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(arrivals.complete.wait(), command["within_s"])
@@ -263,6 +317,10 @@ async def main(system: str, role: str, options: dict[str, Any]) -> None:
                 reply(published=len(times))
             case "publish":
                 times = await publish(member.send, payloads, **command)
+                reply(published=len(times))
+            case "publish_jobs":
+                planned = json.loads(Path(command["path"]).read_text())
+                times = await publish_jobs(member.send, planned, command["size"])
                 reply(published=len(times))
             case "confirm":
                 times = await publish_confirmed(member.confirm, payloads=payloads, **command)
@@ -280,6 +338,9 @@ async def main(system: str, role: str, options: dict[str, Any]) -> None:
                 reply(blocked=True)
             case "times":
                 Path(command["path"]).write_bytes(times.tobytes())
+                reply(written=True)
+            case "starts":
+                Path(command["path"]).write_bytes(jobs.starts.at.tobytes())
                 reply(written=True)
     await member.stop()
 

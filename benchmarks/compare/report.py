@@ -102,7 +102,10 @@ def short(value: float) -> str:
 
 
 def caveats(results: list[Result]) -> list[str]:
-    """Say in how many of these turns the rate was missed, or the cores were saturated."""
+    """Say in how many of these turns the rate was missed, or the cores were saturated.
+
+    Also count the jobs that were cut off.
+    """
     lines = []
     if missed := sum(each.missed_rate for each in results):
         lines.append(f"missed the rate in {missed} of {len(results)} turns")
@@ -110,6 +113,10 @@ def caveats(results: list[Result]) -> list[str]:
         lines.append(
             f"saturated the cores in {saturated} of {len(results)} turns:"
             " latency includes waiting for a core"
+        )
+    if cut_off := sum(each.cut_off for each in results):
+        lines.append(
+            f"{cut_off:,} jobs had not started by the cutoff: their times are lower bounds"
         )
     return lines
 
@@ -156,6 +163,9 @@ def table(title: str, summary: dict[str, dict]) -> str:
             lines.append(row(f"  / {label}", (format_ratio(*each) for each in ratios.values())))
         if found["publisher_us"]:
             lines.append(row("  of it, publisher", [short(found["publisher_us"])]))
+        if found["completion_p50_us"]:
+            cells = ["", short(found["completion_p50_us"]), short(found["completion_p99_us"])]
+            lines.append(row("  to completion", cells))
         if found["lost"] or found["twice"]:
             lines.append(f"  {found['lost']} lost, {found['twice']} duplicated")
         lines.extend(f"  {each}" for each in found["caveats"])

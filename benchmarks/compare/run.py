@@ -77,6 +77,9 @@ class Result:
     CPU and rate are per delivery or request. A broadcast's latency is to its last subscriber.
     `utilization` is the share of the available cores that the processes used.
     `publisher_us` is the publisher's part of a broadcast's `cpu_us`.
+
+    If the latency is a job's waiting time, the `completion` fields give its time to completion,
+    and `cut_off` counts the jobs that had not started by the turn's cutoff.
     """
 
     cpu_us: float
@@ -88,6 +91,9 @@ class Result:
     utilization: float = 0.0
     missed_rate: int = 0
     publisher_us: float = 0.0
+    completion_p50_us: float = 0.0
+    completion_p99_us: float = 0.0
+    cut_off: int = 0
 
 
 Turns = dict[str, list[Result]]
@@ -112,8 +118,8 @@ def percentiles_us(latencies_s: list[float]) -> tuple[float, float]:
 
 
 def median(results: list[Result]) -> Result:
-    """Return the median of each metric, and the sum of losses, duplicates and missed rates."""
-    summed = ("lost", "twice", "missed_rate")
+    """Return the median of each metric, and the sum of each count."""
+    summed = ("lost", "twice", "missed_rate", "cut_off")
     rows = [attrs.asdict(each) for each in results]
     columns = {name: [row[name] for row in rows] for name in rows[0]}
     return Result(
@@ -195,10 +201,10 @@ class Cluster:
         """Return the user and system CPU time of all threads of these processes."""
         return sum(map(process_cpu_s, [*self.servers, *(each.pid for each in self.members)]))
 
-    async def times(self, member: Process) -> array.array:
-        """Return the times that a member recorded in the last turn."""
+    async def times(self, member: Process, kind: str = "times") -> array.array:
+        """Return the times that a member recorded in the last turn, or its jobs' "starts"."""
         path = self.directory / "times"
-        await member.call("times", path=str(path))
+        await member.call(kind, path=str(path))
         return array.array("d", path.read_bytes())
 
 

@@ -6,6 +6,9 @@ confirm an acknowledgment. The server keeps its default of acknowledging a publi
 Replicas share one durable consumer. NATS recommends a pull consumer, but a push consumer (the
 option "push") costs less CPU in nats-py, so both are measured.
 
+With the option "no_prefetch", the setup aims at short waits instead. Each free slot has one pull
+request for one message, which never expires, so the server gives every job to a free slot.
+
 With the option "stream_replicas", that many servers replicate the stream, and "is_synced" makes
 them wait for fsync. The publisher connects to the stream's leader, which saves it a hop.
 """
@@ -43,6 +46,10 @@ class Member:
             # nats-py runs a subscription's callbacks one at a time.
             for _ in range(self._options["concurrency"]):
                 await self._client.subscribe(PUSH_SUBJECT, GROUP, cb=self._handle)
+        elif self._options.get("no_prefetch"):
+            for _ in range(self._options["concurrency"]):
+                subscription = await self._jetstream.pull_subscribe_bind(GROUP, STREAM)
+                self._tasks.append(asyncio.create_task(self._fetch_when_free(subscription)))
         else:
             await self._start_pulling()
         return self._options["server"]
@@ -102,9 +109,13 @@ class Member:
         while True:
             await self._handle(await fetched.get())
 
+    async def _fetch_when_free(self, subscription):
+        while not self._is_stopping:
+            (message,) = await subscription.fetch(1, timeout=None)
+            await self._handle(message)
+
     async def _handle(self, message):
-        await asyncio.sleep(self._options["work_s"])
-        self._on_message(message.data)
+        await self._on_message(message.data)
         await message.ack()
 
     async def settle(self, others):

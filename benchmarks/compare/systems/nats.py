@@ -53,8 +53,7 @@ class Member:
         self._on_message(message.data)
 
     async def _work(self, message):
-        await asyncio.sleep(self._replica_options["work_s"])
-        self._on_message(message.data)
+        await self._on_message(message.data)
 
     async def _reply(self, request):
         self._on_message(request.data)

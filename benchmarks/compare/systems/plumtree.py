@@ -79,8 +79,7 @@ class Member:
 
             @self._node.subscriber(*topics, concurrency=options["concurrency"], **group)
             async def work(message):
-                await asyncio.sleep(options["work_s"])
-                on_message(message.payload)
+                await on_message(message.payload)
 
         self._seed = options.get("address")
         self._is_batched = options.get("batch", False)
