@@ -9,6 +9,9 @@ from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.proto.groups.backlog import Entry
 from plumtree_quic.proto.groups.replica import Replica
 
+# No event reports that another replica can take a job, so a stopping replica polls.
+POLL_INTERVAL_S = 0.1
+
 
 @attrs.define(eq=False, repr=False)
 class DueRetries:
@@ -46,8 +49,8 @@ class DueRetries:
             if waiters := self.waiting.pop(entry, None):
                 waiters.wake()
 
-    def begin_polling(self, interval_s: float) -> None:
-        """Recheck `may_retry` now and then periodically, because the replica is stopping."""
-        self._poll_interval_s = interval_s
+    def on_stopping(self) -> None:
+        """Recheck `may_retry` at once, and periodically from now on."""
+        self._poll_interval_s = POLL_INTERVAL_S
         for waiters in self.waiting.values():
             waiters.wake()

@@ -42,7 +42,7 @@ class Slots:
         return bool(self.due) and len(self.taken) < self.concurrency
 
     def slow_at(self, duration_s: float) -> float:
-        """Return from when the last call, or the oldest current one, has lasted this long."""
+        """Return when the oldest call reaches this duration, or -inf if the last one did."""
         if self.last_call_s >= duration_s:
             return -inf
         return next(iter(self.taken.values()), -inf) + duration_s

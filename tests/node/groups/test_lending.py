@@ -74,6 +74,25 @@ async def test_hung_replica_lends_its_jobs_and_is_still_reported():
 
 
 @virtual
+async def test_hung_call_stays_reported_while_another_slot_finishes_calls_between_loans():
+    async def work(worker, message):
+        await asyncio.sleep(200.0 if message is worker.started[0] else 1.0)
+
+    async with cluster(1) as net:
+        hung = await start(net, "w#1", work=work, concurrency=2)
+        await publish(net[0], 1)
+        await start(net, "w#2", concurrency=10)
+        await asyncio.sleep(31.0)
+        for _ in range(10):
+            await publish(net[0], 30)
+            await asyncio.sleep(5.0)
+            assert (hung.group.backlog, is_stuck(hung)) == (0, True)
+        await asyncio.sleep(30.0)
+        assert not is_stuck(hung)
+        net.crash(hung.node)
+
+
+@virtual
 async def test_long_call_is_not_reported_for_loans_that_preceded_it():
     async with cluster(1) as net:
         workers = [await start(net, "w#1", work=sleeps(5.0)), await start(net, "w#2")]

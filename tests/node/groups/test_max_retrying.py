@@ -1,11 +1,13 @@
 """With `max_retrying`, jobs wait for their retries without holding a slot."""
 
 import asyncio
+import time
 from collections import Counter
 
 import pytest
 
 from plumtree_quic import ConfigError
+from plumtree_quic.messages.groups import Mark, Suspicion
 from plumtree_quic.testing import cluster
 from tests.rigs.private import take_all, virtual
 from tests.rigs.workers import one_key, publish, start
@@ -129,6 +131,32 @@ async def test_call_that_holds_up_a_retry_is_reported():
         worker.release.set()
         await net.converged()
         assert worker.handled == [b"001", b"000"]
+
+
+@virtual
+async def test_job_that_on_gap_keeps_from_starting_does_not_keep_its_slot_from_a_retry():
+    async with cluster(1) as net:
+        gaps = []
+
+        async def on_gap():
+            gaps.append(None)
+
+        options = {"retries": 3, "max_retrying": 1, "on_gap": on_gap}
+        worker = await start(net, "w#1", work=fails_on(b"000", attempts=3), **options)
+        sent = await publish(net[0], 1)
+        await asyncio.sleep(0.1)
+        replica = worker.group.replica
+        # A witness that does not confirm keeps the next job claimed, while the gap pauses the pool.
+        replica.witnesses.on_offer(net[0].id, 0, time.monotonic(), has_marks=True)
+        (stream,) = replica.backlog.streams
+        replica.backlog.mark(Mark(stream, None, Suspicion.TAKEN_OVER), 2, 2)
+        sent += await publish(net[0], 1, first=1)
+        await asyncio.sleep(0.1)
+        assert replica._schedule.claims
+        gaps.clear()
+        worker.group.gap_pending.set()
+        await asyncio.sleep(20.0)
+        assert (worker.handled, len(gaps)) == (sent, 1)
 
 
 @virtual
