@@ -68,6 +68,8 @@ class Process:
     on_gap_times: list[float] = attrs.field(factory=list)
     security_warnings: list[tuple[float, str, dict]] = attrs.field(factory=list)
     has_other_consumers: bool = True  # than a declared group; `on_deliver` is one
+    call_factor: float = 1.0  # how many times longer a replica's calls take
+    job_counts: Counter = attrs.field(factory=Counter)  # a replica's `Replica.counts`
 
     @property
     def role(self):
@@ -107,6 +109,7 @@ class Sent:
     Attributes:
         work_s: how long a replica's call takes.
         failures: the number of attempts that raise.
+        replica_failures: the same, but only on replicas.
         is_poison: whether it crashes the replica that runs it.
         is_buggy: whether every attempt of a replica raises. Other subscribers can handle it.
         original: the message that `retry_failed` has published again as this one.
@@ -123,6 +126,7 @@ class Sent:
     size: int = 0
     work_s: float = 0.0
     failures: int = 0
+    replica_failures: int = 0
     is_poison: bool = False
     is_buggy: bool = False
     original: "Sent | None" = None
@@ -306,6 +310,8 @@ class History:
         unnumbered: the rest of what was broadcast, one per sequence number: dead letters, changes
             to maps, and the chunks of a large message. Loss reports count those too.
         calls: by consumer and message number, in the order in which they started.
+        owners: the replicas that scheduled each job as their own, and from when, by its ID.
+        rested: the jobs that have waited for a retry without a slot.
         dead_letters: the error in each dead letter, by consumer and message number.
         slowdowns: when a member's downlink was below the traffic.
         other_group: the messages for which the witness's own group has called its function.
@@ -334,6 +340,8 @@ class History:
     calls: dict[str, dict[int, list[Call]]] = attrs.field(
         factory=lambda: defaultdict(lambda: defaultdict(list))
     )
+    owners: dict[MessageId, list[tuple[float, Process]]] = attrs.field(factory=dict)
+    rested: set[MessageId] = attrs.field(factory=set)
     dead_letters: dict[tuple[str, int], str] = attrs.field(factory=dict)
     partitions: list[Partition] = attrs.field(factory=list)
     slowdowns: list[Event] = attrs.field(factory=list)

@@ -18,6 +18,8 @@ SLOW_TRAFFIC = 128_000  # bytes per second, while a member is slow
 # Publishers leave a member behind if it receives less than 16 kB/s.
 SLOW_DOWNLINKS = (SLOW_TRAFFIC // 2, SLOW_TRAFFIC // 6, SLOW_TRAFFIC // 16)
 RETRIES = 2
+MAX_RETRYING = (1, 3, 20)
+MAX_SLOW_CALL_S = 4.0  # leaves a slow replica time to finish its calls when it stops
 READER_CONCURRENCY = 10
 ARCHIVE = "archive"  # the named keeper
 KEEPERS = tuple(f"{ARCHIVE}#{number}" for number in (1, 2, 3))  # its instances, with "copies"
@@ -186,7 +188,19 @@ DURABLE_FEATURES = {
         needs=("copies",),
     ),
 }
-FEATURES |= DURABLE_FEATURES
+# These too are drawn only for seeds that have what they need.
+REPLICA_FEATURES = {
+    "uneven": Feature(
+        0.85, "replicas of unequal speed, which lend jobs without keys", needs=("groups",)
+    ),
+    "max_retrying": Feature(
+        0.7,
+        "more jobs fail, and wait for their retry without a slot",
+        needs=("groups", "retries"),
+    ),
+}
+DEPENDENT_FEATURES = DURABLE_FEATURES | REPLICA_FEATURES
+FEATURES |= DEPENDENT_FEATURES
 # The features that break an assumption of rule 1; see checks.py.
 FAULTS = (
     *DISRUPTIONS,
@@ -238,6 +252,20 @@ class Plan:
     @property
     def retries(self):
         return RETRIES if "retries" in self else 0
+
+    @cached_property
+    def max_retrying(self):
+        return self.rng("max_retrying").choice(MAX_RETRYING) if "max_retrying" in self else 0
+
+    @property
+    def call_factors(self):
+        """How many times longer than `work_s` the calls take. New replicas get these in turn."""
+        if "uneven" not in self:
+            return [1.0]
+        # The slowest needs twice the time that would let it keep up with its share.
+        slow_s = min(MAX_SLOW_CALL_S, 2 * self.replicas * self.concurrency / self.rate)
+        slowest = max(4.0, slow_s / self.work_s)
+        return self.rng("call factors").sample([1.0, slowest / 2, slowest], k=3)
 
     @property
     def slow_member(self):
@@ -350,11 +378,11 @@ def select_features(seed, forced=(), without=()):
     ]
     selected = with_needs(forced)
     # The rare ones come last, and win a conflict.
-    ordered = [name for name in reversed(drawn) if name not in DURABLE_FEATURES]
-    ordered += [name for name in drawn if name in DURABLE_FEATURES]
+    ordered = [name for name in reversed(drawn) if name not in DEPENDENT_FEATURES]
+    ordered += [name for name in drawn if name in DEPENDENT_FEATURES]
     for name in ordered:
         candidate = with_needs({name, *selected})
-        if name in DURABLE_FEATURES and candidate != {name, *selected}:
+        if name in DEPENDENT_FEATURES and candidate != {name, *selected}:
             continue
         is_unwanted = (candidate - selected).intersection(without)
         if not is_unwanted and conflicts(candidate) == conflicts(selected):

@@ -260,6 +260,9 @@ def count(history):
     counts["loss reports"] = sum(len(process.losses) for process in history.processes)
     counts["dead letters"] = len(history.dead_letters)
     counts["adoptions"] = len(history.adoptions)
+    for name in ("lent", "borrowed"):
+        counts[name] = sum(process.job_counts[name] for process in history.processes)
+    counts["rested"] = len(history.rested)
     listed = {each.sent for each in history.resolutions}
     for consumer in history.consumers():
         for sent in losses.owed_to(history, consumer):

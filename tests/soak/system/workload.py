@@ -9,6 +9,7 @@
 
 import asyncio
 import contextlib
+import itertools
 import time
 from collections import OrderedDict
 from functools import partial
@@ -30,6 +31,7 @@ from plumtree_quic import (
     wire,
 )
 from plumtree_quic.node.rpc.routing import Router
+from plumtree_quic.proto.groups.schedule import Schedule
 from plumtree_quic.proto.keepers.kept_group import DROPPED
 from tests.rigs import inside
 from tests.soak.system import copies
@@ -42,6 +44,7 @@ from tests.soak.system.plan import (
     COPIES,
     KEPT_BY_TIMEOUT_S,
     LARGE_BYTES,
+    MAX_SLOW_CALL_S,
     READER_CONCURRENCY,
 )
 from tests.soak.system.policies import DEAD_LETTERS, PRIVATE_TOPICS, PUBLIC_TOPIC
@@ -52,6 +55,7 @@ SECRET = b"top secret "
 FLOOD_PAYLOAD = bytes(16_000)
 LARGE_SHARE = 0.02
 FLAKY_SHARE = 0.04
+RESTING_SHARE = 0.2  # of the jobs that also fail on replicas, with "max_retrying"
 DOOMED_SHARE = 0.02
 BUGGY_SHARE = 0.06
 REFAILING_SHARE = 0.25  # of the retries of a failed job
@@ -98,6 +102,8 @@ class Workload:
         self._plan = deployment.plan
         self._rng = self._plan.rng("workload")
         self._receipt_rng = self._plan.rng("receipts")
+        self._resting_rng = self._plan.rng("resting")
+        self._call_factors = itertools.cycle(self._plan.call_factors)
         self._now = deployment.now
         self._unsigned = {}  # the rest of each batch, by its first number
         self.work_s = self._plan.work_s
@@ -109,6 +115,7 @@ class Workload:
         deployment.after_start.append(self._subscribe)
         deployment.after_start.append(self._watch_bundles)
         deployment.before_stop.append(self._note_backlog)
+        self._watch_replicas()
         if "durable" in self._plan:
             deployment.after_start.append(self._watch_backlog)
         if "rpc" in self._plan:
@@ -142,6 +149,9 @@ class Workload:
             self._now(),
             **self._random_traits() | traits,
         )
+        is_flaky = "max_retrying" in plan and self._resting_rng.random() < RESTING_SHARE
+        if is_flaky and "failures" not in traits:
+            sent.replica_failures = self._resting_rng.randint(1, plan.retries)
         if "full_outbox" in plan:  # the publishers' stores must hold all chunks
             sent.size = min(sent.size, LARGE_BYTES[0])
         self._history.sent.append(sent)
@@ -215,6 +225,32 @@ class Workload:
         for group in node._lifecycle.groups:
             backlog = group.replica.backlog
             backlog.entries = _Entries(process.held, backlog.entries)
+
+    def _watch_replicas(self):
+        """Record the owners of each job, the loans, and the jobs that rest."""
+        deployment, history = self._deployment, self._history
+        add = Schedule.add
+        rest = Schedule.rest
+        processes = {}
+
+        def register(process, node):
+            for group in node._lifecycle.groups if process.role == "worker" else ():
+                processes[group.replica._schedule] = process
+                process.job_counts = group.replica.counts
+
+        def record_owner(schedule, entry):
+            if process := processes.get(schedule):
+                history.owners.setdefault(entry.message.id, []).append((self._now(), process))
+            add(schedule, entry)
+
+        def record_rest(schedule, entry):
+            if is_resting := rest(schedule, entry):
+                history.rested.add(entry.message.id)
+            return is_resting
+
+        deployment.after_start.append(register)
+        deployment.patches.enter_context(mock.patch.object(Schedule, "add", record_owner))
+        deployment.patches.enter_context(mock.patch.object(Schedule, "rest", record_rest))
 
     def _note_backlog(self, process, node):
         for group in node._lifecycle.groups:
@@ -357,6 +393,9 @@ class Workload:
                 options["durable"] = True
             if plan.keeper_names:
                 options["keepers"] = f"/node/{ARCHIVE}"
+            if plan.max_retrying:
+                options["max_retrying"] = plan.max_retrying
+            process.call_factor = next(self._call_factors)
             node.subscriber(ORDERS, handle, concurrency=plan.concurrency, **options)
         elif process.name == "reader-2":
             options["ack"] = "manual" if "acks" in plan else "auto"
@@ -473,17 +512,24 @@ class Workload:
         if is_replica:
             self._deployment.announce("long call" if sent.work_s > 5.0 else "call", process)
             await self.database.wait()
-        await asyncio.sleep(min(sent.work_s, self.max_work_s) if is_replica else 0.005)
+        await asyncio.sleep(self._duration_s(call) if is_replica else 0.005)
         if is_replica and sent.is_poison:
             self._deployment.announce("poison", process)
             await asyncio.sleep(3_600.0)
-        if call.attempt <= sent.failures or (is_replica and sent.is_buggy):
+        fails_on_replica = sent.is_buggy or call.attempt <= sent.replica_failures
+        if call.attempt <= sent.failures or (is_replica and fails_on_replica):
             return "failed"
         if is_replica and self.publishes_results:
             result = await self.publish(process, topic="results", size=20)
             if result.accepted_at == inf:
                 return "refused"
         return "ok"
+
+    def _duration_s(self, call):
+        """Return how long a replica's call takes. Long calls are the same on every replica."""
+        work_s = call.sent.work_s
+        slowed_s = min(work_s * call.process.call_factor, MAX_SLOW_CALL_S)
+        return min(max(work_s, slowed_s), self.max_work_s)
 
     # --- RPC --------------------------------------------------------------------------------------
 
