@@ -702,6 +702,63 @@ def test_message_may_wait_for_a_slot_or_its_key(features, running, violated):
     assert story.violated == violated
 
 
+def fill_slots(story, name, until):
+    for _ in range(story.history.plan.concurrency):
+        story.call(name, story.publish(1.0), 1.0).ended_at = until
+
+
+@pytest.mark.parametrize(
+    ("full", "violated"), [("worker#1", []), ("worker#2", ["waits are bounded"])]
+)
+def test_borrowed_job_may_wait_only_for_the_slots_of_its_owner(full, violated):
+    story = Story("groups", "worker#1", "worker#2")
+    fill_slots(story, full, until=100.0)
+    sent = story.publish(2.0)
+    story.history.owners[sent.id] = [(2.0, story["worker#1"])]
+    story.call("worker#2", sent, 100.0)
+    assert story.violated == violated
+
+
+@pytest.mark.parametrize(("started_at", "violated"), [(65.0, []), (65.1, ["waits are bounded"])])
+def test_full_replica_explains_a_wait_only_while_it_owns_the_job(started_at, violated):
+    story = Story("groups", "worker#1", "worker#2")
+    fill_slots(story, "worker#1", until=100.0)
+    sent = story.publish(2.0)
+    story.history.owners[sent.id] = [(2.0, story["worker#1"]), (50.0, story["worker#2"])]
+    story.call("worker#2", sent, started_at)
+    assert story.violated == violated
+
+
+def with_retries_at_100(features, count):
+    """Return a story in which `count` jobs fail one after another, and wait for their retries."""
+    story = Story(f"groups retries {features}", "worker#1")
+    for number in range(count):
+        sent = story.publish(1.0 + number)
+        story.call("worker#1", sent, 1.0 + number, "failed")
+        retry = story.call("worker#1", sent, 100.0 + number / 10, attempt=2)
+        retry.ended_at = retry.started_at + 0.05
+    return story
+
+
+@pytest.mark.parametrize("features", ["", "max_retrying"])
+@pytest.mark.parametrize(
+    ("extra", "violated"), [(-1, ["waits are bounded"]), (0, []), (1, ["concurrency is limited"])]
+)
+def test_only_max_retrying_jobs_wait_for_a_retry_without_a_slot(features, extra, violated):
+    plan = Plan(0, features.split())
+    story = with_retries_at_100(features, plan.concurrency + plan.max_retrying + extra)
+    story.call("worker#1", story.publish(30.0), 105.0)
+    assert set(story.violated) == set(violated)
+
+
+@pytest.mark.parametrize(("at", "violated"), [(1.9, ["concurrency is limited"]), (2.0, [])])
+def test_max_retrying_allows_no_more_calls(at, violated):
+    story = Story("groups retries max_retrying", "worker#1")
+    fill_slots(story, "worker#1", until=2.0)
+    story.call("worker#1", story.publish(1.0), at)
+    assert story.violated == violated
+
+
 @pytest.mark.parametrize(
     ("publisher", "violated"), [("api-1", []), ("api-2", ["waits are bounded"])]
 )
@@ -1183,6 +1240,7 @@ def test_interrupted_retry_must_still_run_and_only_in_its_group():
 def with_waiting_jobs(count):
     """Return a story in which these jobs wait from 11 s until after 20 s."""
     story = durable("declared full_outbox")
+    story.history.plan = attrs.evolve(story.history.plan, concurrency=2 * SMALL_OUTBOX)
     story.black_out(10.0, 20.0)
     for _ in range(count):
         story.call("worker#2", story.publish(11.0), 21.0)

@@ -10,7 +10,8 @@
    after a crash or a healed partition. The same goes for readiness. A FIFO gap or a missing key
    delays only its own publisher's messages, and suspected poison messages delay a job by two
    minutes at most. Backpressure blocks a `broadcast` for at most 15 s more than half of the cache
-   TTL (waits.py).
+   TTL. A replica has at most `concurrency` calls, and `max_retrying` more unfinished jobs
+   (waits.py).
 5. Every node is healthy 90 s after the last fault, unless the plan leaves a cause in place. A
    keeper whose jobs have no replica is degraded.
 6. A handler runs at most once, and never if the caller got `LinkError`. A call succeeds if a server
@@ -214,6 +215,7 @@ CHECKS = (
     order.check_fifo,
     order.check_key_order,
     waits.check_waits,
+    waits.check_slots,
     waits.check_readiness,
     waits.check_broadcasts,
     check_health,
@@ -236,6 +238,7 @@ RESTART_CHECKS = (
     copies.check_confirmed,
     copies.check_kept_by,
     order.check_once,
+    waits.check_slots,
     check_health,
     check_audience,
     check_secrecy,

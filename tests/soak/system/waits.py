@@ -1,12 +1,15 @@
 """Rule 4: a message starts, and a node becomes ready, within 15 s.
 
 A message waits while its key is free and its consumer has a free slot. A group assigns each job to
-one replica, so the slots that count are those of the replica that ran it. Before that replica was
-ready, they are those of every replica.
+one replica, so the slots that count are those of that owner, even if it ends up lending the job.
+Before the owner was ready, they are those of every replica. If the job had earlier owners, their
+slots count for as long as they owned it.
+
+A job that waits for a retry holds its slot, except for `max_retrying` of them on each replica.
 """
 
 import itertools
-from collections import defaultdict
+from collections import Counter, defaultdict
 from math import inf
 
 import attrs
@@ -21,7 +24,7 @@ MAX_WAIT_S = 15.0
 
 @attrs.define
 class Turn:
-    """The time for which a message holds a slot and its key, through all of its attempts."""
+    """The time for which a message holds its key, through all of its attempts."""
 
     sent: Sent
     process: Process
@@ -46,12 +49,36 @@ def check_waits(history):
             freed_at[key] = max(freed_at[key], turn.ended_at)
             if turn.is_repeat or sent not in owed or turn.started_at - since <= MAX_WAIT_S:
                 continue
-            busy = absent + full[process]
-            for first, last in itertools.chain(*full.values()):
-                busy.append((first, min(last, process.ready_at)))
+            busy = absent + _when_owner_was_full(history, turn, full)
             text = f"{sent} could start at {since:.3f}, and did at {turn.started_at:.3f}"
             found = uses("wait", history, receivers, sent)
             yield from _judge(f"{text} on {process.name}", since, turn.started_at, busy, found)
+
+
+def _when_owner_was_full(history, turn, full):
+    """Return the periods in which a message had to wait for a slot."""
+    records = history.owners.get(turn.sent.id, []) if turn.process.consumer == GROUP else []
+    records = [(at, process) for at, process in records if at <= turn.started_at]
+    owners = [process for _, process in records]
+    is_borrowed = owners and turn.process not in owners
+    owner = owners[-1] if is_borrowed else turn.process
+    periods = list(full[owner])
+    for first, last in itertools.chain(*full.values()):
+        periods.append((first, min(last, owner.ready_at)))
+    for (since, earlier), (until, _) in itertools.pairwise(records):
+        periods += [(max(first, since), min(last, until)) for first, last in full[earlier]]
+    return periods
+
+
+def check_slots(history):
+    """A replica has at most `concurrency` calls, and `max_retrying` more unfinished jobs."""
+    plan = history.plan
+    turns = turns_of(history, GROUP)
+    for process in history.processes_of(GROUP):
+        for at, calls, jobs in load_of(history, process, turns):
+            if calls > plan.concurrency or jobs > plan.concurrency + plan.max_retrying:
+                text = f"{process.name} has {calls} calls and {jobs} unfinished jobs at {at:.3f}"
+                yield Finding("concurrency is limited", text)
 
 
 def check_readiness(history):
@@ -104,17 +131,27 @@ def turns_of(history, consumer):
 def _when_full(history, process, turns):
     """Return the periods in which all slots of a process were taken."""
     slots = history.plan.concurrency if process.consumer == GROUP else READER_CONCURRENCY
-    changes = []
-    for turn in turns:
-        if turn.process is process:
-            changes += [(turn.started_at, 1), (turn.ended_at, -1)]
-    periods = []
-    running = 0
-    for (at, change), (next_at, _) in itertools.pairwise(sorted(changes)):
-        running += change
-        if running >= slots:
-            periods.append((at, next_at))
-    return periods
+    max_retrying = history.plan.max_retrying if process.consumer == GROUP else 0
+    load = load_of(history, process, turns)
+    return [
+        (at, next_at)
+        for (at, calls, jobs), (next_at, _, _) in itertools.pairwise(load)
+        if max(calls, jobs - max_retrying) >= slots
+    ]
+
+
+def load_of(history, process, turns):
+    """Yield the time, the number of calls and the number of unfinished jobs after each change."""
+    changes = defaultdict(Counter)
+    for name, periods in (("calls", history.all_calls(process.consumer)), ("jobs", turns)):
+        for each in periods:
+            if each.process is process:
+                changes[each.started_at][name] += 1
+                changes[each.ended_at][name] -= 1
+    load = Counter()
+    for at in sorted(changes):
+        load.update(changes[at])
+        yield at, load["calls"], load["jobs"]
 
 
 def _gaps(periods, first, last):
