@@ -40,6 +40,7 @@ from tests.soak.system.plan import (
     DURABLE_FEATURES,
     FAULTS,
     FEATURES,
+    REPLICA_FEATURES,
     SLOW_BYSTANDER,
     Plan,
     make_plan,
@@ -89,8 +90,27 @@ def test_scenario_keeps_every_invariant(name, seed):
     elif name == "one_disk_hangs":
         assert outcome.counts["hung disks"] == 1
         assert not outcome.counts["kept_by NotCovered"]
+    elif name == "lent_poison":
+        assert outcome.counts["poison lent"]
+    elif name == "slow_replicas":
+        assert outcome.counts["lent"] > 0
+        assert outcome.counts["rested"] > 0
     elif name == "partition":
         assert outcome.counts["repeated"] < outcome.counts["messages"] / 5
+
+
+@pytest.mark.parametrize(
+    "features",
+    sweep(
+        ["private latency", "durable loss", "declared", "keeper private", "copies"],
+        ci=["keeper private"],
+    ),
+)
+def test_every_kind_of_group_lends_jobs(features):
+    scenario = SCENARIOS["slow_replicas"]
+    outcome = run(scenario.plan(0, features.split()), scenario.script)
+    assert_passed(outcome)
+    assert outcome.counts["lent"] > 0
 
 
 # With these seeds, both scenarios leave jobs pending.
@@ -244,6 +264,13 @@ def test_overload_leaves_the_rest_of_a_plan_as_it_is():
         plan = make_plan(seed)
         rest = attrs.evolve(plan, features=plan.features.difference(OVERLOAD))
         assert rest == make_plan(seed, without=OVERLOAD)
+
+
+def test_speeds_and_max_retrying_leave_the_rest_of_a_plan_as_it_is():
+    for seed in range(DEFAULT_SEEDS):
+        plan = make_plan(seed)
+        rest = attrs.evolve(plan, features=plan.features - REPLICA_FEATURES.keys())
+        assert rest == make_plan(seed, without=REPLICA_FEATURES)
 
 
 def test_durability_leaves_the_rest_of_a_plan_as_it_is():

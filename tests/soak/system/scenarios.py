@@ -114,15 +114,37 @@ async def crash_after_partition(system):
 @scenario("groups dead_letters", publishers=1, readers=0, replicas=2, concurrency=5, work_s=0.5)
 async def poison(system):
     """One message crashes every replica that runs it. The messages beside it are handled."""
-    deployment, workload = system.deployment, system.workload
-    publisher = deployment.process("api-1")
+    publisher = system.deployment.process("api-1")
+    await system.workload.publish(publisher, work_s=0.2, failures=0, is_poison=True)
+    await system.workload.burst(publisher, 40, failures=0)
+    await crash_on_poison(system)
+
+
+@scenario("groups dead_letters", publishers=1, readers=0, replicas=3, concurrency=2, work_s=0.3)
+async def lent_poison(system):
+    """The same, but the message's owner is slow, and lends it."""
+    history, workload = system.history, system.workload
+    publisher = system.deployment.process("api-1")
+    workload.database.clear()
+    await workload.burst(publisher, 30, failures=0)
+    sent = await workload.publish(publisher, work_s=0.2, failures=0, is_poison=True)
+    await asyncio.sleep(1.0)
+    _, owner = history.owners[sent.id][-1]
+    owner.call_factor = 20.0
+    workload.database.set()
+    await crash_on_poison(system)
+    if history.calls_of(GROUP, sent)[0].process is not owner:
+        history.counts["poison lent"] += 1
+
+
+async def crash_on_poison(system):
+    """Replace each replica that runs a poison message."""
+    deployment = system.deployment
 
     async def replace(process):
         await deployment.crash(process)
         await deployment.add_replica()
 
-    await workload.publish(publisher, work_s=0.2, failures=0, is_poison=True)
-    await workload.burst(publisher, 40, failures=0)
     for _ in range(6):
         process = await deployment.moment("poison", 45.0)
         if process is None:
@@ -132,6 +154,21 @@ async def poison(system):
         if not system.history.sent[number].is_poison:
             text = f"{system.history.sent[number]} was given up with {error}"
             system.history.violations.append(("poison spares the innocent", text))
+
+
+@scenario("uneven max_retrying large", publishers=1, readers=0, rate=15.0, work_s=0.05)
+async def slow_replicas(system):
+    """Slow replicas lend their jobs to fast ones, while each is replaced and one then crashes."""
+    deployment = system.deployment
+    network_faults = system.faults.degrade_network()
+    async with system.workload.traffic():
+        await asyncio.sleep(2.0)
+        await system.faults.roll()
+        await asyncio.sleep(2.0)
+        await deployment.crash(system.plan.rng("victim").choice(deployment.serving("worker")))
+        await deployment.add_replica()
+    for fault in network_faults:
+        fault.heal()
 
 
 # --- a publisher restarts -------------------------------------------------------------------------
