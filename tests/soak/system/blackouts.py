@@ -146,7 +146,9 @@ class Blackouts:
             self._history.counts["crashes at an adoption"] += 1
             await deployment.crash(heir)
             await deployment.start(heir.name)
-        if rng.random() < 0.3:
+        # The minority side of a partition stays degraded until the members that it lost return.
+        is_missed = any(process.crashed_at < each.healed_at for each in self._history.partitions)
+        if rng.random() < 0.3 or is_missed:
             await deployment.start(process.name)
 
     def _crashes(self):
