@@ -2,8 +2,7 @@
 
 A message waits while its key is free and its consumer has a free slot. A group assigns each job to
 one replica, so the slots that count are those of that owner, even if it ends up lending the job.
-Before the owner was ready, they are those of every replica. If the job had earlier owners, their
-slots count for as long as they owned it.
+Before the owner was ready, they are those of every replica.
 
 A job that waits for a retry holds its slot, except for `max_retrying` of them on each replica.
 """
@@ -58,15 +57,12 @@ def check_waits(history):
 def _when_owner_was_full(history, turn, full):
     """Return the periods in which a message had to wait for a slot."""
     records = history.owners.get(turn.sent.id, []) if turn.process.consumer == GROUP else []
-    records = [(at, process) for at, process in records if at <= turn.started_at]
-    owners = [process for _, process in records]
+    owners = [process for at, process in records if at <= turn.started_at]
     is_borrowed = owners and turn.process not in owners
     owner = owners[-1] if is_borrowed else turn.process
     periods = list(full[owner])
     for first, last in itertools.chain(*full.values()):
         periods.append((first, min(last, owner.ready_at)))
-    for (since, earlier), (until, _) in itertools.pairwise(records):
-        periods += [(max(first, since), min(last, until)) for first, last in full[earlier]]
     return periods
 
 
