@@ -181,7 +181,7 @@ def check_map_entries(history):
         for holder, author in sorted(write.named_authors, key=str):
             if author not in {each.name for each in write.authors}:
                 yield Finding("map authors", f"{holder} attributes {write} to {author}")
-        if write.is_lost:
+        if write.is_lost and not write.is_interrupted:
             use = first_use("lost write", history, write)
             yield Finding("maps keep writes", f"every writer has lost {write}", use)
         if write.granted_at is None:

@@ -282,6 +282,7 @@ class MapWrite:
         holders: when and where each identity first had it.
         named_authors: the name of each holder, with the name of an author that it recorded.
         is_lost: whether all writers ended up with an older entry.
+        is_interrupted: whether the call raised `NodeClosed`, so that it need not take effect.
     """
 
     map: str
@@ -293,6 +294,7 @@ class MapWrite:
     holders: dict[str, tuple[float, str]] = attrs.field(factory=dict)
     named_authors: set[tuple[str, str | None]] = attrs.field(factory=set)
     is_lost: bool = False
+    is_interrupted: bool = False
 
     @property
     def authors(self):

@@ -122,9 +122,17 @@ class PublicMap:
                 # Backpressure can outlast the timeout. The change then takes effect all the same.
                 timeouts = (TimedOut,) if "slow_member" in self._history.plan else ()
                 with contextlib.suppress(MapNotReady, NodeClosed, *timeouts):
-                    await self._maps[process].put_many(dict.fromkeys(rng.sample(KEYS, 2), value))
+                    await self._put(process, rng.sample(KEYS, 2), value)
                     await self._delete(process, rng.choice(KEYS))
                     self._history.counts[f"writes to {self.name}"] += 1
+
+    async def _put(self, process, keys, value):
+        try:
+            await self._maps[process].put_many(dict.fromkeys(keys, value))
+        except NodeClosed:
+            for (_, entry), write in self._writes.items():
+                write.is_interrupted |= entry.value == value
+            raise
 
     async def _delete(self, process, key):
         self._deletion = process, key
