@@ -1,6 +1,6 @@
 """The reports and function calls of a queue group without keys, against an older checkout.
 
-    python -m benchmarks.lending --baseline ../old            about five minutes
+    python -m benchmarks.lending --baseline ../old            about ten minutes
     python -m benchmarks.lending --baseline ../old "32 x"     the cases with this text
 
 Real nodes run in virtual time, on an in-memory network without QUIC. Jobs arrive at random, and

@@ -200,7 +200,7 @@ groups:
         annotations:
           runbook: docs/monitoring.md#plumtreegroupbacklog
           summary: "Group {{ $labels.group }} is falling behind"
-          description: "Add replicas, or raise the subscriber's concurrency."
+          description: "Look for a stuck call. Otherwise add replicas, or raise the subscriber's concurrency."
       # Only replicas report a group that no node keeps, so its series disappear with the last one.
       - alert: PlumtreeGroupMissing
         expr: >-

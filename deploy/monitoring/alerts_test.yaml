@@ -100,7 +100,7 @@ tests:
             exp_annotations:
               runbook: docs/monitoring.md#plumtreegroupbacklog
               summary: "Group billing is falling behind"
-              description: "Add replicas, or raise the subscriber's concurrency."
+              description: "Look for a stuck call. Otherwise add replicas, or raise the subscriber's concurrency."
 
   - name: PlumtreeGroupMissing ignores kept groups and replaced replicas
     interval: 1m
