@@ -719,12 +719,12 @@ def test_borrowed_job_may_wait_only_for_the_slots_of_its_owner(full, violated):
     assert story.violated == violated
 
 
-@pytest.mark.parametrize(("started_at", "violated"), [(65.0, []), (65.1, ["waits are bounded"])])
-def test_full_replica_explains_a_wait_only_while_it_owns_the_job(started_at, violated):
+@pytest.mark.parametrize(("started_at", "violated"), [(17.0, []), (17.1, ["waits are bounded"])])
+def test_full_slots_of_a_former_owner_explain_no_wait(started_at, violated):
     story = Story("groups", "worker#1", "worker#2")
     fill_slots(story, "worker#1", until=100.0)
     sent = story.publish(2.0)
-    story.history.owners[sent.id] = [(2.0, story["worker#1"]), (50.0, story["worker#2"])]
+    story.history.owners[sent.id] = [(2.0, story["worker#1"]), (10.0, story["worker#2"])]
     story.call("worker#2", sent, started_at)
     assert story.violated == violated
 
