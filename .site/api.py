@@ -18,7 +18,7 @@ PAGE = ROOT / "docs" / "api.md"
 GROUPS = {
     "A node": "Node Delegate",
     "Messages": "Message MessageId Topic Subscription OrderedSubscription Gap Receipt Coverage "
-    "FailedMessage",
+    "JobInfo FailedMessage",
     "Requests": "Request Reply",
     "Shared maps": "SharedMap SharedMapEntry",
     "The cluster": "NodeId Member MemberState Peer Branch Health HealthStatus ClusterEvent Loss",
@@ -61,7 +61,8 @@ MODULE_OF = dict.fromkeys(plumtree_quic.__all__, "plumtree_quic") | {
 # The members to document for classes whose other members are internal.
 MEMBERS = {
     "Client": "close broadcast broadcast_many subscribe subscriber request request_any "
-    "request_any_reply request_all shared_map failed retry_failed discard_failed members health",
+    "request_any_reply request_all shared_map pending failed read_jobs cancel_pending "
+    "retry_failed discard_failed members health",
     "Fault": "heal",
     "BlockingNet": "partition lose delay crash node env converged",
     "Net": "partition lose delay crash node env converged",

@@ -150,7 +150,7 @@ class Limit(logging.Filter):
     are grouped by the source line that logged them.
 
     Records of failed jobs, whose `outcome` is "kept", always pass, because nothing else has the
-    reason for the failure.
+    reason for the failure. So do those of canceled jobs, because nothing else has their IDs.
 
     Args:
         clock: returns monotonic time in seconds.
@@ -163,9 +163,9 @@ class Limit(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Return whether to log this record."""
-        if getattr(record, "outcome", None) == "kept":
-            return True
         event_type = getattr(record, "event", f"{record.pathname}:{record.lineno}")
+        if getattr(record, "outcome", None) == "kept" or event_type == "group.canceled":
+            return True
         now = self._clock()
         window = self._windows.setdefault(event_type, _Window(now + WINDOW_S))
         if now >= window.ends_at:

@@ -162,12 +162,12 @@ def stream(
 
 
 def stream_results(
-    path: Path, request: dict[str, Any], *, timeout_s: float | None = None
+    path: Path, request: dict[str, Any], payload: bytes = b"", *, timeout_s: float | None = None
 ) -> Iterator[dict[str, Any]]:
     """Send a request, and yield the objects that precede its response. See `send_request`."""
     with _connect(path) as connection, connection.makefile("rb") as lines:
         connection.settimeout(timeout_s)
-        _send(connection, request)
+        _send(connection, request, payload)
         while (line := _read_line(lines, path)).endswith(b"\n"):
             value = json.loads(line)
             if "ok" in value:
@@ -293,5 +293,6 @@ def _check_response(response: dict[str, Any]) -> dict[str, Any]:
         text = response.get("error", "refused")
         if text.startswith(UNKNOWN_OP):
             text = f"the node is too old for this command ({text}); upgrade it"
-        raise unpack_error([response.get("kind"), text])
+        missing = [response["missing"]] if "missing" in response else []
+        raise unpack_error([response.get("kind"), text, *missing])
     return response

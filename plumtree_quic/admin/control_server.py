@@ -3,10 +3,11 @@
 Root and the node's user have full access; permissions.py governs other users. Each request has an
 ``op`` field and gets one response, which has an ``ok`` field. After its response, ``subscribe``
 streams one object per message and, if ``order`` is "fifo", one per gap. ``replay`` streams one
-object per dead letter before its response, and ``failed`` one per page of jobs. ``publish`` and
-``request`` take their payload in one of two forms: as base64 in the ``payload`` field, or as raw
-bytes after the request line, with their length in the ``bytes`` field. Large payloads share the
-limits of client_quota.py with clients. ``retry_failed`` and ``discard_failed`` take raw bytes too.
+object per dead letter before its response, ``pending`` and ``failed`` one per page of jobs, and
+``read_jobs`` one per job. ``publish`` and ``request`` take their payload in one of two forms: as
+base64 in the ``payload`` field, or as raw bytes after the request line, with their length in the
+``bytes`` field. Large payloads share the limits of client_quota.py with clients. The ops that
+select jobs take their IDs as raw bytes too.
 
 The client socket can also publish, subscribe and send requests. The commands do so here, because a
 0.1.0 node has no client socket, and the client protocol does not report the range of a gap.
@@ -42,7 +43,8 @@ from plumtree_quic.admin.socket_directory import SocketDirectory, StateDirInUse
 from plumtree_quic.admin.unix_server import start_unix_server
 from plumtree_quic.api.results import Reply
 from plumtree_quic.client.protocol.frames import (
-    JOB_CHANGE_OPS,
+    JOB_LIST_OPS,
+    JOB_OPS,
     LARGE_FRAME_BYTES,
     SOCKET_NAME,
     check_socket_path,
@@ -50,7 +52,7 @@ from plumtree_quic.client.protocol.frames import (
 )
 from plumtree_quic.concurrency.paths import absolute_path
 from plumtree_quic.config.arguments import check_count
-from plumtree_quic.errors import UNKNOWN_OP, ConfigError, MessageTooLarge, PlumtreeError
+from plumtree_quic.errors import UNKNOWN_OP, ConfigError, MessageTooLarge, NotCovered, PlumtreeError
 from plumtree_quic.node import Gap, Message, Node, OrderedSubscription, Subscription
 from plumtree_quic.node.application import ApplicationStatus
 from plumtree_quic.node.node import (
@@ -194,8 +196,8 @@ class ControlServer:
                         await _write(writer, result)
                 await _write(writer, {"ok": True})
                 return
-            if request.get("op") in ("failed", *JOB_CHANGE_OPS):
-                await _write(writer, await self._serve_failed_jobs(request, reader, writer))
+            if request.get("op") in JOB_OPS:
+                await _write(writer, await self._serve_jobs(request, reader, writer))
                 return
             response = {"ok": True, **await self._dispatch(request, reader, permissions)}
         except PermissionDenied as error:
@@ -209,20 +211,25 @@ class ControlServer:
             response = {"ok": False, "error": str(error) or type(error).__name__}
         await _write(writer, response)
 
-    async def _serve_failed_jobs(
+    async def _serve_jobs(
         self, request: dict[str, Any], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> dict[str, Any]:
         """Return the response. An error has a "kind", so that it can be passed on to a client."""
         try:
-            if request["op"] == "failed":
+            if request["op"] in JOB_LIST_OPS:
                 async for page in failed_jobs.own_pages(self._node, request):
                     await _write(writer, {"jobs": page})
                 return {"ok": True}
             size = check_count("bytes", request.get("bytes", 0), 0, "bytes")
             ids = await reader.readexactly(size)  # needs no limit, since only the owner gets here
+            if request["op"] == "read_jobs":
+                async for row in failed_jobs.read_own(self._node, request, ids):
+                    await _write(writer, {"job": row})
+                return {"ok": True}
             return {"ok": True, "count": await failed_jobs.change_own(self._node, request, ids)}
         except PlumtreeError as error:
-            return {"ok": False, "error": str(error), "kind": pack_error(error)[0]}
+            missing = {"missing": error.missing} if isinstance(error, NotCovered) else {}
+            return {"ok": False, "error": str(error), "kind": pack_error(error)[0], **missing}
 
     async def _dispatch(
         self, request: dict[str, Any], reader: asyncio.StreamReader, permissions: Permissions

@@ -1,12 +1,13 @@
-"""Lists, retries and discards the failed jobs of all instances that share a state directory.
+"""Lists, reads and changes the jobs of all instances that share a state directory.
 
 A node knows only its own jobs, but a client or a web server may have published through any of the
 instances. This module asks each one through its control socket. It is synchronous and does not
-import the node, so both `plumtree-quic failed` and a node that serves a client can use it.
+import the node, so both the commands and a node that serves a client can use it.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
+from typing import cast
 
 import attrs
 
@@ -18,9 +19,12 @@ from plumtree_quic.admin.control_client import (
     stream_results,
 )
 from plumtree_quic.admin.instances import ask_each, instance_sockets
-from plumtree_quic.api.failed import FailedMessage
-from plumtree_quic.client.protocol.failed_jobs import pack_ids, unpack_page
-from plumtree_quic.errors import ConfigError, PlumtreeError, quote
+from plumtree_quic.api.failed import JobInfo
+from plumtree_quic.api.message import Message
+from plumtree_quic.client.protocol.failed_jobs import pack_ids, unpack_job, unpack_page
+from plumtree_quic.concurrency.threads import DaemonThreadPool
+from plumtree_quic.errors import ConfigError, NotCovered, PlumtreeError, quote
+from plumtree_quic.ids import MessageId, unique_text
 from plumtree_quic.instance_dirs import MARKER_FILE
 
 # A retry publishes each job again, and waits for backpressure.
@@ -29,34 +33,37 @@ _CHANGE_TIMEOUT_S = 3_600.0
 
 @structs.define
 class InstanceJobs:
-    """The failed jobs of one group.
+    """The pending or failed jobs of one group.
 
     Attributes:
         jobs: by state directory, for each running instance that declares the group.
         errors: by state directory, for each running instance that could not be asked or changed.
         stopped: the directories of instances that are not running, but may have jobs.
-        counts: by state directory, how many jobs `change` has retried or discarded.
+        counts: by state directory, how many jobs `change` has retried, discarded or canceled.
     """
 
     group: str
-    jobs: dict[Path, list[FailedMessage]] = attrs.field(factory=dict)
+    jobs: dict[Path, list[JobInfo]] = attrs.field(factory=dict)
     errors: dict[Path, PlumtreeError] = attrs.field(factory=dict)
     stopped: list[Path] = attrs.field(factory=list)
     counts: dict[Path, int] = attrs.field(factory=dict)
 
     @classmethod
-    def fetch(cls, state_dir: str | Path, group: str, limit: int | None = None) -> "InstanceJobs":
-        """Ask each instance for up to `limit` jobs.
+    def fetch(
+        cls, state_dir: str | Path, group: str, limit: int | None = None, op: str = "failed"
+    ) -> "InstanceJobs":
+        """Ask each instance for up to `limit` of the jobs that an op is about.
 
         Raises:
             LinkError: no instance is running.
             ConfigError: no instance declares the group.
         """
-        request = {"op": "failed", "group": group, "limit": limit, "times": True}
+        list_op = "pending" if op in ("pending", "cancel_pending") else "failed"
+        request = {"op": list_op, "group": group, "limit": limit, "times": True}
 
-        def list_jobs(path: Path) -> list[FailedMessage]:
+        def list_jobs(path: Path) -> list[JobInfo]:
             pages = stream_results(path, request, timeout_s=RESPONSE_TIMEOUT_S)
-            return [job for page in pages for job in unpack_page(page["jobs"])]
+            return [job for page in pages for job in unpack_page(page["jobs"], JobInfo)]
 
         paths = instance_sockets(state_dir, or_containing=(SOCKET_NAME, MARKER_FILE))
         survey = ask_each(paths, list_jobs)
@@ -69,28 +76,51 @@ class InstanceJobs:
             raise next(iter((errors or survey.errors).values()))
         return cls(group, survey.answers, errors, survey.stopped)
 
-    def change(self, op: str, ids: Iterable[str] | None) -> None:
-        """Send "retry_failed" or "discard_failed" to the instances that have the jobs.
+    def read(self, directory: Path, ids: Iterable[MessageId | str]) -> list[Message]:
+        """Return the contents of one instance's jobs. See `Node.read_jobs`."""
+        payload = pack_ids(ids, "read_jobs")
+        request = {"op": "read_jobs", "group": self.group, "bytes": len(payload)}
+        path = directory / SOCKET_NAME
+        results = stream_results(path, request, payload, timeout_s=RESPONSE_TIMEOUT_S)
+        return [unpack_job(each["job"]) for each in results]
+
+    def change(self, op: str, ids: Sequence[str] | None) -> None:
+        """Send "retry_failed", "discard_failed" or "cancel_pending" to the instances.
 
         Raises:
-            ConfigError: no instance listed one of the IDs. Nothing was changed.
+            ConfigError: no instance listed one of the IDs of failed jobs. Nothing was changed.
         """
+        if op == "cancel_pending":
+            # Concurrently, because an instance's jobs keep running until it is asked.
+            pool = DaemonThreadPool(len(self.jobs), "plumtree-quic cancel")
+            try:
+                for call in [pool.submit(self._send, each, op, ids) for each in self.jobs]:
+                    call.result()
+            finally:
+                pool.shutdown()
+            return
         selections = dict.fromkeys(self.jobs) if ids is None else self._assign(ids)
         for directory, selected in selections.items():
-            payload = b"" if selected is None else pack_ids(selected)
-            request = {"op": op, "group": self.group, "all": selected is None}
-            try:
-                self.counts[directory] = send_request(
-                    directory / SOCKET_NAME,
-                    request | {"bytes": len(payload)},
-                    payload,
-                    timeout_s=_CHANGE_TIMEOUT_S,
-                )["count"]
-            except PlumtreeError as error:
-                self.errors[directory] = error
+            self._send(directory, op, selected)
+
+    def _send(self, directory: Path, op: str, ids: Sequence[str] | None) -> None:
+        payload = b"" if ids is None else pack_ids(ids)
+        request = {"op": op, "group": self.group, "all": ids is None, "bytes": len(payload)}
+        path = directory / SOCKET_NAME
+        try:
+            response = send_request(path, request, payload, timeout_s=_CHANGE_TIMEOUT_S)
+        except PlumtreeError as error:
+            self.errors[directory] = error
+        else:
+            self.counts[directory] = response["count"]
 
     def _assign(self, ids: Iterable[str]) -> dict[Path, list[str]]:
-        holders = {str(job.id): directory for directory, jobs in self.jobs.items() for job in jobs}
+        holders = {
+            text: directory
+            for directory, jobs in self.jobs.items()
+            for job in jobs
+            for text in (str(job.id), unique_text(job.id))
+        }
         selections: dict[Path, list[str]] = {}
         for job_id in ids:
             if job_id not in holders:
@@ -108,5 +138,9 @@ class InstanceJobs:
             if len(self.errors) > 1:
                 text += f" (instances with errors: {len(self.errors)})"
             if changed := sum(self.counts.values()):
-                raise PlumtreeError(f"{text}; jobs changed on other instances: {changed:,}")
-            raise error if len(self.jobs.keys() | self.errors) == 1 else PlumtreeError(text)
+                text += f"; jobs changed on other instances: {changed:,}"
+            if len(self.jobs.keys() | self.errors) == 1:
+                raise error
+            if all(isinstance(each, NotCovered) for each in self.errors.values()):
+                raise NotCovered(text, cast(NotCovered, error).missing)
+            raise PlumtreeError(text)

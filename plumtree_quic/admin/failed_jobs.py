@@ -1,4 +1,4 @@
-"""Serves the ops for the failed jobs of declared groups, on both Unix sockets."""
+"""Serves the ops for the pending and failed jobs of declared groups, on both Unix sockets."""
 
 import asyncio
 import contextlib
@@ -9,12 +9,18 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from plumtree_quic.admin.failed_instances import InstanceJobs
-from plumtree_quic.api.failed import FailedMessage
+from plumtree_quic.api.failed import JobInfo
 from plumtree_quic.api.work import check_group_name
-from plumtree_quic.client.protocol.failed_jobs import PAGE_SIZE, Page, pack_page, unpack_ids
-from plumtree_quic.client.protocol.frames import ClientFrame
+from plumtree_quic.client.protocol.failed_jobs import (
+    PAGE_SIZE,
+    Page,
+    pack_job,
+    pack_page,
+    unpack_ids,
+)
+from plumtree_quic.client.protocol.frames import MAX_REPLY_BYTES, ClientFrame
 from plumtree_quic.concurrency.threads import DaemonThreadPool
-from plumtree_quic.errors import ConfigError
+from plumtree_quic.errors import ConfigError, MessageTooLarge
 from plumtree_quic.node.node import Node, lifecycle_of
 
 _OWNER_THREADS = 4
@@ -23,17 +29,29 @@ _T = TypeVar("_T")
 
 
 async def own_pages(node: Node, fields: dict[str, Any]) -> AsyncIterator[Page]:
-    """Yield this node's failed jobs."""
-    jobs = await node.failed(fields.get("group", ""), limit=fields.get("limit"))
+    """Yield this node's pending or failed jobs."""
+    list_jobs = node.pending if fields["op"] == "pending" else node.failed
+    jobs = await list_jobs(fields.get("group", ""), limit=fields.get("limit"))
     for page in _pages(jobs, fields):
         yield page
         await asyncio.sleep(0)
 
 
+async def read_own(node: Node, fields: dict[str, Any], payload: bytes) -> AsyncIterator[list[Any]]:
+    """Yield the contents of this node's jobs."""
+    for job in await node.read_jobs(fields.get("group", ""), unpack_ids(payload)):
+        yield pack_job(job)
+        await asyncio.sleep(0)
+
+
 async def change_own(node: Node, fields: dict[str, Any], payload: bytes) -> int:
-    """Retry or discard this node's failed jobs, and return their number."""
-    change = node.retry_failed if fields["op"] == "retry_failed" else node.discard_failed
-    return await change(fields.get("group", ""), _selected_ids(fields, payload))
+    """Retry, discard or cancel this node's jobs, and return their number."""
+    changes = {
+        "retry_failed": node.retry_failed,
+        "discard_failed": node.discard_failed,
+        "cancel_pending": node.cancel_pending,
+    }
+    return await changes[fields["op"]](fields.get("group", ""), _selected_ids(fields, payload))
 
 
 def _selected_ids(fields: dict[str, Any], payload: bytes) -> list[str] | None:
@@ -43,13 +61,19 @@ def _selected_ids(fields: dict[str, Any], payload: bytes) -> list[str] | None:
     return unpack_ids(payload) if payload else None
 
 
-def _pages(jobs: Sequence[FailedMessage], fields: dict[str, Any]) -> Iterator[Page]:
+def _pages(jobs: Sequence[JobInfo], fields: dict[str, Any]) -> Iterator[Page]:
     for start in range(0, len(jobs), PAGE_SIZE):
         yield pack_page(jobs[start : start + PAGE_SIZE], has_times=fields.get("times") is True)
 
 
-def _line(page: Page) -> bytes:
-    return json.dumps(page, separators=(",", ":")).encode() + b"\n"
+def _line(row: list[Any]) -> bytes:
+    return json.dumps(row, separators=(",", ":")).encode() + b"\n"
+
+
+def _body(lines: list[bytes]) -> bytes:
+    if sum(map(len, lines)) > MAX_REPLY_BYTES:
+        raise MessageTooLarge(f"the reply exceeds {MAX_REPLY_BYTES >> 20} MiB; ask for fewer jobs")
+    return b"".join(lines)
 
 
 class FailedJobCalls:
@@ -81,32 +105,47 @@ class FailedJobCalls:
     async def list_jobs(
         self, _number: int, fields: dict[str, Any], _payload: bytes, *, is_owner: bool
     ) -> ClientFrame:
-        """Serve "failed"."""
+        """Serve "pending" and "failed"."""
         if self._is_shared(fields):
             return {}, await self._in_thread(partial(self._list_all, fields), is_owner=is_owner)
         async with contextlib.nullcontext() if is_owner else self._guest_lock:
-            return {}, b"".join([_line(page) async for page in own_pages(self._node, fields)])
+            return {}, _body([_line(page) async for page in own_pages(self._node, fields)])
+
+    async def read(self, _number: int, fields: dict[str, Any], payload: bytes) -> ClientFrame:
+        """Serve "read_jobs"."""
+        if self._is_shared(fields):
+            read_all = partial(self._read_all, fields, payload)
+            return {}, await self._in_thread(read_all, is_owner=True)
+        return {}, _body([_line(row) async for row in read_own(self._node, fields, payload)])
 
     async def change(self, _number: int, fields: dict[str, Any], payload: bytes) -> ClientFrame:
-        """Serve "retry_failed" and "discard_failed"."""
+        """Serve "retry_failed", "discard_failed" and "cancel_pending"."""
         if not self._is_shared(fields):
             return {"count": await change_own(self._node, fields, payload)}, b""
         count = await self._in_thread(partial(self._change_all, fields, payload), is_owner=True)
         return {"count": count}, b""
 
     def _fetch(self, fields: dict[str, Any], limit: int | None) -> InstanceJobs:
-        failed = InstanceJobs.fetch(self._state_dir, check_group_name(fields.get("group")), limit)
-        failed.raise_errors()
-        return failed
+        group = check_group_name(fields.get("group"))
+        instances = InstanceJobs.fetch(self._state_dir, group, limit, fields["op"])
+        instances.raise_errors()
+        return instances
 
     def _list_all(self, fields: dict[str, Any]) -> bytes:
         limit = fields.get("limit")  # the instances validate it
         jobs = [job for each in self._fetch(fields, limit).jobs.values() for job in each]
-        return b"".join(map(_line, _pages(jobs[:limit], fields)))
+        return _body(list(map(_line, _pages(jobs[:limit], fields))))
+
+    def _read_all(self, fields: dict[str, Any], payload: bytes) -> bytes:
+        ids = unpack_ids(payload)
+        instances = self._fetch(fields, 0)
+        jobs = (job for directory in instances.jobs for job in instances.read(directory, ids))
+        return _body([_line(pack_job(job)) for job in jobs])
 
     def _change_all(self, fields: dict[str, Any], payload: bytes) -> int:
         ids = _selected_ids(fields, payload)
-        failed = self._fetch(fields, 0 if ids is None else None)
-        failed.change(fields["op"], ids)
-        failed.raise_errors()
-        return sum(failed.counts.values())
+        needs_list = ids is not None and fields["op"] != "cancel_pending"
+        instances = self._fetch(fields, None if needs_list else 0)
+        instances.change(fields["op"], ids)
+        instances.raise_errors()
+        return sum(instances.counts.values())

@@ -39,6 +39,9 @@ _REQUIRED_PERMISSION = {
     "ack": "subscribe",
     "report": "subscribe",  # the losses and stuck calls of a client's subscribers
     "failed": "subscribe",  # IDs and topics, which a subscriber sees too
+    "pending": "subscribe",
+    "read_jobs": _OWNER_ONLY,  # an outbox has older messages than a subscriber can get
+    "cancel_pending": _OWNER_ONLY,
     "retry_failed": _OWNER_ONLY,
     "discard_failed": _OWNER_ONLY,
     "map_get": "subscribe",

@@ -1,4 +1,4 @@
-"""The jobs of a declared group that have failed."""
+"""The entries in the lists of a declared group's pending and failed jobs."""
 
 import attrs
 
@@ -6,16 +6,15 @@ from plumtree_quic.frozen import unpickle_with_defaults
 from plumtree_quic.ids import MessageId
 
 
-@unpickle_with_defaults
 @attrs.frozen
-class FailedMessage:
-    """A job that stays with its publisher or named keepers until it is retried or discarded.
+class JobInfo:
+    """A job of a declared group, without its payload. `Node.read_jobs` returns that.
 
     Example::
 
         async with Node(quic, listen="127.0.0.1:0", store=MemoryStore()) as web:
             web.keep_for("billing", topics="charges", replicas="/node/billing")
-            jobs: list[FailedMessage] = await web.failed("billing")
+            jobs: list[JobInfo] = await web.pending("billing")
 
     Attributes:
         id: the ID of the message, as in the replica's log.
@@ -27,3 +26,16 @@ class FailedMessage:
     id: MessageId
     topic: str
     published_at: float | None = attrs.field(default=None, eq=False)
+
+
+@unpickle_with_defaults
+@attrs.frozen
+class FailedMessage(JobInfo):
+    """A job that stays with its publisher or named keepers until it is retried or discarded.
+
+    Example::
+
+        async with Node(quic, listen="127.0.0.1:0", store=MemoryStore()) as web:
+            web.keep_for("billing", topics="charges", replicas="/node/billing")
+            jobs: list[FailedMessage] = await web.failed("billing")
+    """

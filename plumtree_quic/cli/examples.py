@@ -73,6 +73,9 @@ plumtree-quic members --state-dir state --update-order""",
 plumtree-quic node --print --listen 127.0.0.1:7946 --state-dir state \\
   --cert certs/dev/a.crt --key certs/dev/a.key --ca certs/dev/ca.crt
 plumtree-quic node --config node.toml""",
+    "pending": """\
+plumtree-quic pending --state-dir state billing --limit 100 --payloads
+plumtree-quic pending --state-dir state billing --cancel web/1767225600000/42""",
     "peers": """\
 plumtree-quic peers --state-dir state""",
     "policy": """\

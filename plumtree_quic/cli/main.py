@@ -30,6 +30,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "subscribe": ("plumtree_quic.cli.control:subscribe", "Print the messages a node receives."),
     "request": ("plumtree_quic.cli.request:request", "Send an RPC request through a running node."),
     "replay": ("plumtree_quic.cli.replay:replay", "Publish dead letters again."),
+    "pending": ("plumtree_quic.cli.pending:pending", "List or cancel a group's pending jobs."),
     "failed": ("plumtree_quic.cli.failed:failed", "List, retry or discard a group's failed jobs."),
     "map": ("plumtree_quic.cli.map:map_group", "Read and change a shared map."),
     "status": ("plumtree_quic.cli.status:status", "Show a node's health, members and links."),
@@ -64,7 +65,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
 
 SECTIONS = {
     # Scripts find the list of commands by this heading.
-    "Commands": ("node", "publish", "subscribe", "request", "replay", "failed", "map"),
+    "Commands": ("node", "publish", "subscribe", "request", "replay", "pending", "failed", "map"),
     "Monitor and troubleshoot": ("status", "top", "members", "peers", "tree", "config", "connect"),
     "Manage a running node": (
         "wait",

@@ -59,7 +59,7 @@ def _kept_counts(kept: dict[str, Any]) -> str:
         parts.append(f"oldest {format_remaining(oldest_s)}")
     used = f"{kept['used']:.0%}"
     parts.append(f"outbox {used} full" if is_declared else f"retention used {used}")
-    for key in ("refused", "uncopied", "missing_keepers"):
+    for key in ("canceled", "refused", "uncopied", "missing_keepers"):
         if count := kept.get(key):
             parts.append(f"{key.replace('_', ' ')} {count:,}")
     return ", ".join(parts)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from opentelemetry.trace import Tracer
 
-    from plumtree_quic.api.failed import FailedMessage
+    from plumtree_quic.api.failed import FailedMessage, JobInfo
     from plumtree_quic.api.members import Member
     from plumtree_quic.api.message import Message
     from plumtree_quic.api.results import Reply
@@ -400,17 +400,48 @@ class Client:
 
         return ClientMap(name, kind, self._run)
 
-    # --- failed jobs ----------------------------------------------------------------------------
+    # --- jobs -----------------------------------------------------------------------------------
+
+    def pending(
+        self, group: str, *, limit: int | None = None, timeout: float | None = None
+    ) -> "list[JobInfo]":
+        """Return the pending jobs of a group that the node declares. See `Node.pending`.
+
+        If several instances share the state directory, the methods for jobs cover all that are
+        running. A list is then ordered by instance, and oldest first within each.
+        """
+        return self._run(self._calls.pending(group, limit), timeout)
 
     def failed(
         self, group: str, *, limit: int | None = None, timeout: float | None = None
     ) -> "list[FailedMessage]":
-        """Return the failed jobs of a group that the node declares. See `Node.failed`.
-
-        If several instances share the state directory, this and the next two methods cover all
-        that are running. The list is then ordered by instance, and oldest first within each.
-        """
+        """Return the failed jobs of a declared group. See `Node.failed` and `pending`."""
         return self._run(self._calls.failed(group, limit), timeout)
+
+    def read_jobs(
+        self, group: str, ids: "Iterable[MessageId | str]", *, timeout: float | None = None
+    ) -> "list[Message]":
+        """Return pending or failed jobs with their payloads and headers. See `Node.read_jobs`.
+
+        Only the node's own user and root may call this. It reads 100 jobs at a time, and both the
+        size limit and `timeout` apply to each of those calls.
+        """
+        return self._run(self._calls.read_jobs(group, ids), timeout)
+
+    def cancel_pending(
+        self,
+        group: str,
+        ids: "Iterable[MessageId | str] | None" = None,
+        *,
+        timeout: float | None = None,
+    ) -> int:
+        """Delete pending jobs, and return their number. See `Node.cancel_pending`.
+
+        Only the node's own user and root may call this. `timeout` defaults to 60 s. After a
+        TimedOut, some jobs may have been canceled, and it is safe to call this again.
+        """
+        operation = self._calls.change_jobs("cancel_pending", group, ids)
+        return self._run(operation, self._calls.CANCEL_TIMEOUT_S if timeout is None else timeout)
 
     def retry_failed(
         self,
@@ -424,7 +455,7 @@ class Client:
         Only the node's own user and root may call this. After a TimedOut, some jobs may have been
         retried, and the others are still listed.
         """
-        return self._run(self._calls.change_failed("retry_failed", group, ids), timeout)
+        return self._run(self._calls.change_jobs("retry_failed", group, ids), timeout)
 
     def discard_failed(
         self,
@@ -437,7 +468,7 @@ class Client:
 
         Only the node's own user and root may call this.
         """
-        return self._run(self._calls.change_failed("discard_failed", group, ids), timeout)
+        return self._run(self._calls.change_jobs("discard_failed", group, ids), timeout)
 
     # --- requests and queries -------------------------------------------------------------------
 

@@ -37,14 +37,18 @@ from plumtree_quic.errors import (
 from plumtree_quic.ids import MessageId, NodeId
 
 if TYPE_CHECKING:
-    from plumtree_quic.api.failed import FailedMessage
+    from plumtree_quic.api.failed import FailedMessage, JobInfo
     from plumtree_quic.api.members import Member
+    from plumtree_quic.api.message import Message
     from plumtree_quic.api.spans import OpenSpan
     from plumtree_quic.observe.health import Health
 
 _MAX_BATCH_MESSAGES = 1_024
+# Longer than a node waits for the replicas and the other keepers.
+CANCEL_TIMEOUT_S = 60.0
 
 _T = TypeVar("_T")
+_Info = TypeVar("_Info", bound="JobInfo")
 _Headers = Mapping[str, str] | None
 
 Operation = Callable[[Connection, float], Coroutine[Any, Any, _T]]
@@ -253,28 +257,64 @@ def kept_by(
     return operation
 
 
+def pending(group: str, limit: int | None) -> "Operation[list[JobInfo]]":
+    """See `Client.pending`."""
+    from plumtree_quic.api.failed import JobInfo
+
+    return _list_jobs("pending", group, limit, JobInfo)
+
+
 def failed(group: str, limit: int | None) -> "Operation[list[FailedMessage]]":
     """See `Client.failed`."""
+    from plumtree_quic.api.failed import FailedMessage
+
+    return _list_jobs("failed", group, limit, FailedMessage)
+
+
+def _list_jobs(op: str, group: str, limit: int | None, info: type[_Info]) -> Operation[list[_Info]]:
     from plumtree_quic.api.work import check_group_name
     from plumtree_quic.client.protocol.failed_jobs import unpack_page
 
-    fields = {"op": "failed", "group": check_group_name(group), "limit": limit, "times": True}
+    fields = {"op": op, "group": check_group_name(group), "limit": limit, "times": True}
 
-    async def operation(connection: Connection, timeout_s: float) -> "list[FailedMessage]":
+    async def operation(connection: Connection, timeout_s: float) -> list[_Info]:
         call = await connection.call(fields | {"shared": connection.is_shared()}, b"", timeout_s)
         pages = map(json.loads, call.response[1].splitlines())
-        return [job for page in pages for job in unpack_page(page)]
+        return [job for page in pages for job in unpack_page(page, info)]
 
     return operation
 
 
-def change_failed(op: str, group: str, ids: object) -> Operation[int]:
-    """See `Client.retry_failed` and `Client.discard_failed`."""
+def read_jobs(group: str, ids: object) -> "Operation[list[Message]]":
+    """See `Client.read_jobs`."""
+    from plumtree_quic.api.work import check_group_name
+    from plumtree_quic.client.protocol.failed_jobs import READ_SIZE, list_ids, pack_ids, unpack_job
+
+    fields = {"op": "read_jobs", "group": check_group_name(group)}
+    listed = list_ids(ids)
+    starts = range(0, max(1, len(listed)), READ_SIZE)
+    payloads = [pack_ids(listed[start : start + READ_SIZE], "read_jobs") for start in starts]
+
+    async def operation(connection: Connection, timeout_s: float) -> "list[Message]":
+        shared = {"shared": connection.is_shared()}
+        jobs = {}
+        for payload in payloads:
+            call = await connection.call(fields | shared, payload, timeout_s)
+            for line in call.response[1].splitlines():
+                job = unpack_job(json.loads(line))
+                jobs[job.id] = job
+        return list(jobs.values())
+
+    return operation
+
+
+def change_jobs(op: str, group: str, ids: object) -> Operation[int]:
+    """See `Client.retry_failed`, `Client.discard_failed` and `Client.cancel_pending`."""
     from plumtree_quic.api.work import check_group_name
     from plumtree_quic.client.protocol.failed_jobs import pack_ids
 
     fields = {"op": op, "group": check_group_name(group), "all": ids is None}
-    payload = b"" if ids is None else pack_ids(ids)
+    payload = b"" if ids is None else pack_ids(ids, op)
     if len(payload) > MAX_UPDATE_BYTES:
         raise MessageTooLarge("too many IDs for one call; split them, or omit them to select all")
 

@@ -57,7 +57,7 @@ class ApplicationStatus:
         """Return the IDs of the jobs that `kept_groups` counts, by group."""
         if (keeper := self._lifecycle.running().groups.discovery.keeper) is None:
             return {}
-        return {each.name: keeper.failed_jobs.job_ids(each) for each in self.kept_groups()}
+        return {each.name: keeper.jobs.job_ids(each) for each in self.kept_groups()}
 
     def last_kept_groups(self) -> list[KeptGroupStats]:
         """Like `kept_groups`, but thread-safe, and up to a second old."""

@@ -174,7 +174,7 @@ async def test_command_lists_retries_and_discards(pki, tmp_path, command, monkey
         ids = await fail_jobs(node, 4)
         worker.work = None
         now = (await node.failed("g"))[0].published_at + 3 * 86_400
-        monkeypatch.setattr("plumtree_quic.cli.failed.time", SimpleNamespace(time=lambda: now))
+        monkeypatch.setattr("plumtree_quic.cli.jobs.time", SimpleNamespace(time=lambda: now))
         lines = [f"{each} [orders] age 3.0 days\n" for each in ids]
         summary = "failed jobs of group 'g' listed: 4\n"
         assert await command("failed", "g") == (0, "".join(lines), summary)

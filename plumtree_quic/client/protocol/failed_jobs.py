@@ -1,44 +1,79 @@
-"""How the failed jobs of a declared group are encoded on both Unix sockets (docs/wire.md).
+"""How the jobs of a declared group are encoded on both Unix sockets (docs/wire.md).
 
 A list of jobs is sent in pages, so that no step blocks a node's event loop for long.
 """
 
+import base64
 import json
+import time
 from collections import defaultdict
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, TypeVar
 
-from plumtree_quic.api.failed import FailedMessage
+from plumtree_quic.api.failed import JobInfo
+from plumtree_quic.api.message import Message
 from plumtree_quic.errors import ConfigError, quote
-from plumtree_quic.ids import MessageId, NodeId
+from plumtree_quic.ids import MessageId, NodeId, unique_text
 
 PAGE_SIZE = 1_000
+READ_SIZE = 100
+"""How many jobs clients and commands read in one call."""
 
 Page = list[list[Any]]
 """The origin, epoch, sequence number and topic of each job, and optionally its publication time."""
+_Info = TypeVar("_Info", bound=JobInfo)
 
 
-def pack_page(jobs: Iterable[FailedMessage], *, has_times: bool) -> Page:
+def pack_page(jobs: Iterable[JobInfo], *, has_times: bool) -> Page:
     """Convert jobs to values that JSON can represent. Older clients reject rows with a time."""
     rows = [[job.id.origin, job.id.epoch, job.id.seq, job.topic, job.published_at] for job in jobs]
     return rows if has_times else [row[:-1] for row in rows]
 
 
-def unpack_page(page: Page) -> list[FailedMessage]:
+def unpack_page(page: Page, info: type[_Info]) -> list[_Info]:
     """Reverse `pack_page`."""
     return [
-        FailedMessage(MessageId(NodeId(origin), epoch, seq), topic, rest[0] if rest else None)
+        info(MessageId(NodeId(origin), epoch, seq), topic, rest[0] if rest else None)
         for origin, epoch, seq, topic, *rest in page
     ]
 
 
-def pack_ids(ids: object) -> bytes:
-    """Encode message IDs or their strings, grouped by publisher. Raises ConfigError."""
+def pack_job(job: Message) -> list[Any]:
+    """Convert a job and its contents to values that JSON can represent."""
+    payload = base64.b64encode(job.payload).decode()
+    return [job.origin, job.epoch, job.seq, job.topic, dict(job.headers), job.trace, payload]
+
+
+def unpack_job(row: list[Any]) -> Message:
+    """Reverse `pack_job`."""
+    origin, epoch, seq, topic, headers, trace, payload = row[:7]
+    return Message(
+        origin=NodeId(origin),
+        epoch=epoch,
+        seq=seq,
+        topic=topic,
+        payload=base64.b64decode(payload),
+        hops=0,
+        received_at=time.monotonic(),
+        trace=trace,
+        headers=headers,
+    )
+
+
+def list_ids(ids: object) -> list[object]:
+    """Return IDs as a list. Raises ConfigError."""
     if isinstance(ids, str | bytes) or not isinstance(ids, Iterable):
-        raise ConfigError(f"ids must be a list of message IDs, or None for all, got {quote(ids)}")
+        raise ConfigError(f"ids must be a list of message IDs, got {quote(ids)}")
+    return list(ids)
+
+
+def pack_ids(ids: object, op: str = "") -> bytes:
+    """Encode message IDs or their strings, grouped by publisher. Raises ConfigError."""
+    # Older nodes have the other ops, and know only the short form.
+    to_text = unique_text if op in ("read_jobs", "cancel_pending") else str
     seqs_by_stream = defaultdict(list)
-    for each in ids:
-        text = str(each) if isinstance(each, MessageId | str) else ""
+    for each in list_ids(ids):
+        text = to_text(each) if isinstance(each, MessageId | str) else ""
         stream, _, seq = text.rpartition("/")
         if not stream or not (seq.isascii() and seq.isdigit() and len(seq) <= 20):
             raise ConfigError(f"{quote(each)} is not a message ID, such as web/1767225600000/42")

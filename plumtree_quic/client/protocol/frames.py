@@ -36,9 +36,13 @@ HIGH_WATER_BYTES = 64 << 10
 LARGE_FRAME_BYTES = 1 << 20
 """Frames longer than this count against a memory budget shared by all of a node's clients."""
 MAX_UPDATE_BYTES = 4 << 20
-"""The payload limit of UPDATE_OPS. It holds a full map, or the IDs of 500,000 failed jobs."""
-JOB_CHANGE_OPS = ("retry_failed", "discard_failed")
-UPDATE_OPS = ("map_update", *JOB_CHANGE_OPS)
+"""The payload limit of UPDATE_OPS. It holds a full map, or the IDs of 500,000 jobs."""
+MAX_REPLY_BYTES = 256 << 20
+"""The longest body that a client accepts. A list can be larger than any message."""
+JOB_LIST_OPS = ("pending", "failed")
+JOB_CHANGE_OPS = ("retry_failed", "discard_failed", "cancel_pending")
+JOB_OPS = (*JOB_LIST_OPS, "read_jobs", *JOB_CHANGE_OPS)
+UPDATE_OPS = ("map_update", "read_jobs", *JOB_CHANGE_OPS)
 _LENGTH_PREFIX_BYTES = 4
 
 # Faster than `json.dumps`, which creates an encoder on every call, and than `json.loads`, which

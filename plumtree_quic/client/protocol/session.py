@@ -11,9 +11,10 @@ from typing import Any
 
 from plumtree_quic.client.protocol.frames import (
     HIGH_WATER_BYTES,
-    JOB_CHANGE_OPS,
+    JOB_OPS,
     LARGE_FRAME_BYTES,
     MAX_HEADER_BYTES,
+    MAX_REPLY_BYTES,
     UPDATE_OPS,
     VERSION,
     ClientFrame,
@@ -31,8 +32,6 @@ from plumtree_quic.errors import (
     ReplyLost,
 )
 
-# The largest body that a node sends. A member list can be larger than any message.
-_MAX_BODY_BYTES = 256 << 20
 # Limits on in-flight calls (count, total bytes) for nodes before 0.3.0, which announce none.
 _LEGACY_MAX_CALLS = 64
 _LEGACY_MAX_CALL_BYTES = 4 << 20
@@ -52,8 +51,15 @@ _KIND_BY_OP = {
     "covered": "request",
     "accepted_by": "request",
     "kept_by": "request",
-    **dict.fromkeys(("failed", *JOB_CHANGE_OPS), "request"),
+    **dict.fromkeys(JOB_OPS, "request"),
 } | dict.fromkeys(("request", "request_any", "request_any_reply", "request_all"), "request")
+# The field of the node's hello that announces each op with a list of IDs.
+_FLAG_BY_OP = {
+    "retry_failed": "failed_jobs",
+    "discard_failed": "failed_jobs",
+    "read_jobs": "pending_jobs",
+    "cancel_pending": "pending_jobs",
+}
 # Calls above LARGE_FRAME_BYTES have separate limits for each kind: (call count, total bytes).
 _LARGE_CALL_LIMITS = 12, 24 << 20
 
@@ -151,13 +157,13 @@ class Session:
         self.calls: dict[int, ClientCall] = {}
         self._on_output = on_output
         self._on_change = on_change
-        self._parser = FrameParser(_MAX_BODY_BYTES)
+        self._parser = FrameParser(MAX_REPLY_BYTES)
         self._last_number = 0
         self._bytes_sent = 0
         self._max_payload_bytes = 0
         self.max_update_bytes = 0  # stays 0 if the node has no `map_update`
         self.accepts_reports = False
-        self._has_failed_jobs = False
+        self._unknown_ops = set(_FLAG_BY_OP)
         self._limits: dict[str, tuple[float, float]] = {}
         self._groups: defaultdict[tuple[str, bool, str], _CallGroup] = defaultdict(_CallGroup)
 
@@ -171,7 +177,7 @@ class Session:
 
     def start(self, fields: dict[str, Any], payload: bytes = b"") -> ClientCall:
         """Start a call. Raises ConfigError or MessageTooLarge."""
-        if fields["op"] in JOB_CHANGE_OPS and not self._has_failed_jobs:
+        if fields["op"] in self._unknown_ops:
             raise self._too_old_error(fields["op"])  # it would disconnect over a long list of IDs
         # The payloads of a batch and the entries of an update were checked already.
         is_update = fields["op"] in UPDATE_OPS and len(payload) <= self.max_update_bytes
@@ -311,7 +317,7 @@ class Session:
         self._max_payload_bytes = fields["payload_bytes_max"]
         self.max_update_bytes = fields.get("update_bytes_max", 0)
         self.accepts_reports = fields.get("reports") is True
-        self._has_failed_jobs = fields.get("failed_jobs") is True
+        self._unknown_ops = {op for op, flag in _FLAG_BY_OP.items() if fields.get(flag) is not True}
         max_calls = fields.get("calls_max", _LEGACY_MAX_CALLS)
         max_bytes = fields.get("call_bytes_max", _LEGACY_MAX_CALL_BYTES)
         self._limits = {

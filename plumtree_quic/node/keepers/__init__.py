@@ -1,9 +1,9 @@
 """Keepers: the nodes that hold a durable group's jobs until they are done. Start at keeper.py.
 
 The promise of the keepers that declare a group with `publishers`: once `Receipt.kept_by` returns,
-the job is run or listed as failed, as long as one confirming disk survives. At each keeper, a job
-only moves forward: unknown, pending, failed, closed. The invariants below keep that promise. Files
-without a directory are in this package, and proto/ stands for proto/keepers/.
+the job is run, listed as failed or canceled, as long as one confirming disk survives. At each
+keeper, a job only moves forward: unknown, pending, failed, closed. The invariants below keep that
+promise. Files without a directory are in this package, and proto/ stands for proto/keepers/.
 
 Invariant                                             File                Enforced by
 ----------------------------------------------------  ------------------  ------------------
@@ -28,6 +28,8 @@ It is closed only for a reason
   Only the declared replicas can finish it            proto/directory.py  link
   Only keepers of one identity compare records        copies.py           builtins
   A keeper copies each job that it lacks              comparisons.py      refill
+  An operator cancels only the jobs that they name    jobs.py             select
+  A replica hears only of canceled or finished jobs   proto/untold.py     make_offer
   A retry is committed before its original is closed  failed_jobs.py      retry
   Other keepers list the original until they have it  proto/peers.py      close_retried
 It is run or listed

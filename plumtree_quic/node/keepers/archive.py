@@ -206,7 +206,7 @@ class Archive:
 
     async def read(self, stream: Process, seqs: Intervals) -> AsyncIterator[StoredBundle]:
         """Yield the bundles with these messages, and all chunks of those that are large."""
-        wanted = Intervals.of(seqs.ranges())
+        wanted = seqs.copy()
         while wanted and (page := await self._read_page(stream, wanted.lowest, wanted.highest)):
             for stored in page:
                 if wanted.overlaps(stored.first, stored.last):

@@ -157,7 +157,7 @@ class Courier:
         return _rows(page, ledger.dropped.inside(stream, ((at.first, at.last) for at in page)))
 
     async def _send(self, target: Process, member: NodeId, page: list[StoredBundle]) -> bool:
-        """Make one call, and return whether the replica has taken the page."""
+        """Make an offer, and return whether the replica has taken the page."""
         group = self._group
         # A replica ignores the streams whose publisher an offer does not list.
         max_questions = MAX_QUESTIONS if self._own.fits_in_offer else MAX_FORMER_IDS - 1
@@ -192,6 +192,9 @@ class Courier:
                 self._note_rejection(stream, last.chunk_range[1] if last.is_chunk else last.last)
             group.on_put_off(stream, time.monotonic())
         await self._on_answer(group)
+        if untold := group.make_untold_offer(offer, time.monotonic(), max_questions):
+            reply = await self._call(handler, target, member, untold, group.timeout_s)
+            group.on_untold_answer(untold, reply)
         return answer.took_bundles
 
     def _note_rejection(self, stream: Process, last: int) -> None:

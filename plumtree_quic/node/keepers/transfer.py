@@ -266,6 +266,7 @@ class Transfer:
             new = declared.failed.missing(stream, declared.pending.missing(stream, ranges))
             failed = original.failed.inside(stream, new)
             declared.adopt(stream, new, original.pending.inside(stream, new), failed)
+            declared.received.add(stream, original.received.inside(stream, ranges))
 
     def _add_to_ledgers(self, stream: Process, span: Range, index: TopicIndex) -> None:
         keeper = self._keeper
@@ -322,6 +323,7 @@ class Transfer:
             source = sibling.directory.declared[name]
             for sets in (source.seen, *(ledger.done for ledger in source.ledgers)):
                 declared.adopt(stream, sets.inside(stream, gaps), (), ())
+            declared.tell(stream, source.untold.inside(stream, [span]))
 
     async def _copy_finished_after(self, stream: Process, last: int) -> None:
         while last < MAX_SEQ and await self._wait_until_loaded():

@@ -70,12 +70,20 @@ class Answers:
         replica.set_barriers(keeper, offer.barriers, now)
         for stream, ranges in offer.done:
             others = [each for each in ranges if not (spans and _touches(spans, stream, each))]
-            if others and self._may_remember(keeper, stream, others, now):
+            unknown = [each for each in others if not self._has_received(stream, each)]
+            if others and self._may_remember(keeper, stream, unknown, now):
                 replica.share_done(stream, others, now)
         self._apply_dropped(keeper, offer.dropped, now)
         self._apply_marks(keeper, offer.marks, now)
         is_overdrawn = not self._budget(keeper, now).take(now, 0)
         return replica.room(FULL_SHARE) > 0 and not is_overdrawn
+
+    def _has_received(self, stream: Process, span: Range) -> bool:
+        """Whether finishing a range costs no budget, because the backlog's limits cover it."""
+        state = self._replica.backlog.streams.get(stream)
+        if state is None or state.declined.overlaps(*span):
+            return False
+        return state.received.overlaps(span[0] - 1, span[1] + 1)
 
     def before_adding(self, offer: Offer, spans: SeqSets[Process], now: float) -> None:
         """Apply the results that belong to bundles which are authentic, and about to be added."""

@@ -23,6 +23,12 @@ class SeqSets(defaultdict[_K, Intervals]):
         for first, last in ranges:
             self[key].add(first, last)
 
+    def clone(self) -> "SeqSets[_K]":
+        """Return a deep copy."""
+        result: SeqSets[_K] = SeqSets()
+        result.update((key, seqs.copy()) for key, seqs in self.items() if seqs)
+        return result
+
     def merge(self, rows: Iterable[tuple[_K, Iterable[Range]]]) -> None:
         """Add the numbers in `rows`."""
         for key, ranges in rows:

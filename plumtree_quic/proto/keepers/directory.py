@@ -17,6 +17,7 @@ from plumtree_quic.messages.builtin_names import subject_of
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keepers import Declaration, SavedLedger, Shape
 from plumtree_quic.proto.groups.forwarder import MAX_BACKLOG_AGE_S
+from plumtree_quic.proto.groups.sets import SeqSets
 from plumtree_quic.proto.keepers.declared import DeclaredGroup
 from plumtree_quic.proto.keepers.kept_group import KeptGroup
 from plumtree_quic.proto.keepers.ledger import Ledger, admits
@@ -94,12 +95,19 @@ class Directory:
         keepers = self.keepers_with_publishers.get(declared.name, ())
         return any(ledger.names(each) for ledger in declared.ledgers for each in keepers)
 
-    def is_greeting(self, declared: DeclaredGroup) -> bool:
-        """Whether a replica of a declared group has yet to get a ledger."""
-        return any(
-            self._declared_for(subject_of(handler), identity) is declared
+    def ungreeted(self, declared: DeclaredGroup) -> list[NodeId]:
+        """Return the identities of a declared group's replicas that have yet to get a ledger."""
+        return sorted(
+            identity
             for handler, identity in self.unknown
+            if self._declared_for(subject_of(handler), identity) is declared
         )
+
+    def clear_told(self, declared: DeclaredGroup) -> None:
+        """Forget a group's untold jobs once its replicas have dropped them."""
+        served = [each.ledger for each in self.serving(declared) if each.replicas]
+        if declared.untold and served and not any(each.untold for each in served):
+            declared.on_told()
 
     def restore(
         self, saved: SavedLedger, now: float, sets: Sequence[Mapping[Process, Intervals]] = ()
@@ -174,6 +182,8 @@ class Directory:
             declared = self._declared_for(ledger.name, ledger.identity)
             # A ledger must have as pending whatever its declared group has.
             ledger.is_loaded &= declared in (ledger.declared, None)
+            if declared is not ledger.declared:
+                ledger.untold = SeqSets() if declared is None else declared.untold.clone()
             ledger.declared = declared
             has_publishers = declared is not None and declared.has_publishers
             keepers = () if has_publishers else self.keepers_with_publishers.get(ledger.name, ())

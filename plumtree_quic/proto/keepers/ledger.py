@@ -44,6 +44,7 @@ class Ledger:
         done: the messages that replicas have finished, and those on other topics. Messages that
             expire here are not done, because another keeper may still have them.
         dropped: those of `done` that were neither handled nor dead-lettered.
+        untold: the part of its declared group's `untold` that none of its replicas has confirmed.
         marks: the messages that failed replicas may have started.
         versions: the ledgers of the same group with other topics. They share what is finished.
         declared: the declared group whose work its replicas may finish.
@@ -67,6 +68,7 @@ class Ledger:
     pending: SeqSets[Process] = attrs.field(factory=SeqSets)
     done: SeqSets[Process] = attrs.field(factory=SeqSets)
     dropped: SeqSets[Process] = attrs.field(factory=SeqSets)
+    untold: SeqSets[Process] = attrs.field(factory=SeqSets)
     marks: SeqSets[Mark] = attrs.field(factory=SeqSets)
     versions: Sequence["Ledger"] = ()
     declared: "DeclaredGroup | None" = None

@@ -139,12 +139,14 @@ class Peers:
         live: the other running instances of this keeper's identity.
         missing: the known ones that have not had the jobs for MISSING_S.
         uncopied_count: how many of their jobs are overdue here.
+        unread_from: the first version of this keeper's record that each has yet to read.
     """
 
     known: set[NodeId] = attrs.field(factory=set)
     live: dict[Process, Peer] = attrs.field(factory=dict)
     missing: list[NodeId] = attrs.field(factory=list)
     uncopied_count: int = 0
+    unread_from: dict[NodeId, int] = attrs.field(factory=dict)
     first_copy: FirstCopy = attrs.field(factory=FirstCopy)
     _behind_since: dict[NodeId, float] = attrs.field(factory=dict)
     _compared_from: float = -inf
@@ -173,6 +175,8 @@ class Peers:
             uncopied.merge((stream, seqs.ranges()) for stream, seqs in (peer.overdue or {}).items())
         self.uncopied_count = sum(size_of(each.ranges()) for each in uncopied.values())
         pages = {each.node_id: each.page for each in self.live.values()}
+        callers = self.known | pages.keys()
+        self.unread_from = {at: since for at, since in self.unread_from.items() if at in callers}
         sharing = {at for at, page in pages.items() if page and page.has_same_topics}
         current = {at for at, page in pages.items() if page and page.has_copies}
         absent = self.known - pages.keys()

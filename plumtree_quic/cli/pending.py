@@ -1,0 +1,53 @@
+"""`plumtree-quic pending`: lists and cancels the pending jobs of a declared group."""
+
+import click
+
+from plumtree_quic.api.work import check_group_name
+from plumtree_quic.cli import jobs
+from plumtree_quic.cli.control import state_dir_option
+
+
+@click.command()
+@state_dir_option
+@click.argument("group")
+@click.argument("ids", metavar="[ID]...", nargs=-1)
+@click.option("--cancel", is_flag=True, help="Delete the jobs. This cannot be undone.")
+@click.option("--all", "is_all", is_flag=True, help="Cancel every pending job.")
+@jobs.limit_option
+@jobs.payloads_option
+@jobs.json_option
+def pending(
+    state_dir: str,
+    group: str,
+    ids: tuple[str, ...],
+    cancel: bool,
+    is_all: bool,
+    limit: int | None,
+    payloads: bool,
+    as_json: bool,
+) -> None:
+    """List or cancel the pending jobs of GROUP, a group declared with keep_for.
+
+    Prints the ID, topic and age of each job that waits or runs, oldest first.
+
+    --cancel needs --all or IDs, and skips the IDs that are no longer pending. With '-' as the ID,
+    the command reads the first word of each line of stdin. A job that has started is not
+    interrupted. Only the node's own user and root may use --cancel and --payloads.
+
+    Publishers keep the jobs, so run this on each publisher's host. It covers all running instances
+    that share the state directory. If the group's keepers declare publishers, run it on one keeper.
+
+    Exits with 1 if the group is unknown, an instance does not respond, a job cannot be read, or a
+    cancellation has not reached the workers or the other keepers within 30 s.
+    """
+    check_group_name(group)
+    if not cancel:
+        if is_all or ids:
+            raise click.UsageError("--all and IDs need --cancel")
+        jobs.list_jobs(state_dir, group, "pending", limit, payloads=payloads, as_json=as_json)
+    elif limit is not None or payloads:
+        raise click.UsageError(
+            f"{'--payloads' if payloads else '--limit'} applies only to the list"
+        )
+    else:
+        jobs.change_jobs(state_dir, group, "cancel_pending", ids, is_all=is_all, as_json=as_json)

@@ -1,0 +1,121 @@
+"""Cancels the pending jobs of declared groups, and waits until others know of that.
+
+The other keepers read the change in this one's record. proto/keepers/untold.py tells the replicas.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterator
+
+import attrs
+
+from plumtree_quic.errors import NotAllowed, NotCovered
+from plumtree_quic.ids import NodeId
+from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.groups import Process
+from plumtree_quic.messages.signed import Range
+from plumtree_quic.node.keepers.holdings import Holdings
+from plumtree_quic.node.keepers.jobs import POLL_INTERVAL_S, SLICE_IDS, Ids, Jobs
+from plumtree_quic.proto.groups.sets import size_of
+from plumtree_quic.proto.keepers.declared import DeclaredGroup
+from plumtree_quic.proto.keepers.directory import Directory
+from plumtree_quic.proto.keepers.kept_group import KeptGroup
+
+logger = logging.getLogger("plumtree_quic")
+
+# Covers two comparisons between keepers, or the detection of a crashed replica.
+TIMEOUT_S = 30.0
+
+
+@attrs.define(eq=False, repr=False)
+class Cancellation:
+    """`save` stores the ledgers, and returns once they are durable."""
+
+    _local_id: NodeId
+    _directory: Directory
+    _holdings: Holdings
+    _jobs: Jobs
+    _save: Callable[[], Awaitable[None]]
+    _wake: Callable[[KeptGroup], None]
+
+    async def cancel(self, name: str, ids: Ids) -> int:
+        """See `Node.cancel_pending`."""
+        declared = await self._jobs.group(name)
+        if declared.has_publishers and not self._directory.is_named(declared):
+            raise NotAllowed(
+                f"the replicas of group {name!r} do not name this node in keepers=, so they would "
+                "ignore it; nothing was changed"
+            )
+        if ids is not None and not ids:
+            return 0
+        count = 0
+        for stream, seqs in (await self._jobs.select(name, ids, [declared.pending])).items():
+            for ranges in _slices(seqs):
+                count += self._cancel_slice(await self._jobs.group(name), stream, ranges)
+                await asyncio.sleep(0)
+        await self._wait_until_known(name, count)
+        return count
+
+    def _cancel_slice(self, declared: DeclaredGroup, stream: Process, ranges: list[Range]) -> int:
+        if not (canceled := declared.cancel(stream, ranges)):
+            return 0
+        for ids in self._jobs.id_lines(stream, canceled):
+            logger.warning(
+                "%d pending jobs of group %r were canceled: %s",
+                *(len(ids), declared.name, " ".join(ids)),
+                extra={"event": "group.canceled"},
+            )
+        self._holdings.update_outbox()
+        for group in self._directory.serving(declared):
+            self._wake(group)
+        return size_of(canceled)
+
+    async def _wait_until_known(self, name: str, count: int) -> None:
+        version = (await self._jobs.group(name)).version
+        unaware: list[NodeId] = []
+        problem = "its store has not written that yet"
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                await self._save()
+                while unaware := self._unaware(await self._jobs.group(name), version):
+                    names = ", ".join(each.name for each in unaware)
+                    problem = f"it has not been able to tell {names} yet"
+                    await asyncio.sleep(POLL_INTERVAL_S)
+        except TimeoutError:
+            raise NotCovered(
+                f"this node has canceled {count:,} jobs of group {name!r}, but they may still run, "
+                f"because {problem}; it keeps trying",
+                tuple(unaware),
+            )
+
+    def _unaware(self, declared: DeclaredGroup, version: int) -> list[NodeId]:
+        """Return who has yet to hear of canceled jobs. One replica tells all the others."""
+        directory = self._directory
+        if not declared.untold:
+            return []
+        if ungreeted := directory.ungreeted(declared):
+            return ungreeted
+        if served := [each for each in directory.serving(declared) if each.replicas]:
+            untold = (each for each in served if each.ledger.untold)
+            return sorted(at.node_id for each in untold for at in each.replicas.values())
+        if not declared.has_publishers:
+            return []
+        # A keeper that has just started is not known yet.
+        live = directory.keepers_with_publishers.get(declared.name, ())
+        keepers = {each for each in live if each.identity == self._local_id.identity}
+        others = (declared.peers.known | keepers) - {self._local_id}
+        return sorted(each for each in others if declared.peers.unread_from.get(each, 0) <= version)
+
+
+def _slices(seqs: Intervals) -> Iterator[list[Range]]:
+    """Empty a set, and yield up to SLICE_IDS of its numbers at a time."""
+    while seqs:
+        ranges = []
+        room = SLICE_IDS
+        for first, last in seqs.within(1, seqs.cutoff(1, room)):
+            ranges.append((first, min(last, first + room - 1)))
+            room -= last - first + 1
+            if room <= 0:
+                break
+        seqs.remove(1, ranges[-1][1])
+        yield ranges
