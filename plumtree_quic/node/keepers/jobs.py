@@ -29,8 +29,8 @@ from plumtree_quic.store.contract import StoredBundle
 BATCH_MESSAGES = 256
 BATCH_BYTES = 1 << 20
 MAX_READ_BYTES = 64 << 20
-# Scattered IDs take about 10 µs each, so the event loop runs after this many.
-SLICE_IDS = 1_000
+# Scattered IDs take 10 to 20 µs each, so the event loop runs after this many.
+SLICE_IDS = 500
 # Leaves room for the rest of the line, which `JsonLines` truncates at 1,000 characters.
 LOGGED_ID_CHARACTERS = 600
 POLL_INTERVAL_S = 0.05
@@ -149,12 +149,14 @@ class Jobs:
         found = []
         for stream, seqs in jobs.clone().items():
             count = 0
+            origin = None
             async for stored in self._holdings.archive.read(stream, seqs):
                 bundle = stored.bundle
+                origin = origin or stored.origin  # each bundle has its own copy
                 spans = seqs.within(bundle.first, bundle.last)
                 topics = wire.topics_of(bundle) if spans else []
                 for seq in (seq for first, last in spans for seq in range(first, last + 1)):
-                    job_id = MessageId(stored.origin, bundle.epoch, seq)
+                    job_id = MessageId(origin, bundle.epoch, seq)
                     found.append(info(job_id, topics[seq - bundle.first], bundle.signed_at / 1000))
                     count += 1
                     if not count % SLICE_IDS:

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from plumtree_quic import ConfigError, Node
+from plumtree_quic import ConfigError, Node, NotAllowed
 from plumtree_quic.node.keepers import adoption
 from tests.rigs.durable import kept, problems
 from tests.rigs.keeper_site import (
@@ -67,7 +67,7 @@ async def wait_for_copy(replacement, keeper):
     await until(lambda: kept(replacement).pending == kept(keeper).pending > 0)
 
 
-async def retry_and_bill_from_a_replacement(site, keeper, ids):
+async def retry_and_bill_from_a_replacement(site, keeper, ids, *, needs_ids=False):
     """Check jobs whose signatures no node accepts anymore."""
     await until(lambda: kept(keeper).failed == len(JOBS))
     assert [job.id for job in await keeper.failed(GROUP)] == ids
@@ -78,7 +78,10 @@ async def retry_and_bill_from_a_replacement(site, keeper, ids):
     assert await replacement.failed(GROUP) == []
     assert [job.id for job in await keeper.failed(GROUP)] == ids
 
-    assert await keeper.retry_failed(GROUP) == len(JOBS)
+    if needs_ids:
+        with pytest.raises(NotAllowed, match=r"3 of 3 .* may be forged"):
+            await keeper.retry_failed(GROUP)
+    assert await keeper.retry_failed(GROUP, ids if needs_ids else None) == len(JOBS)
     await wait_for_copy(replacement, keeper)
     await until(lambda: not kept(replacement).uncopied)
     await keeper.shutdown()
@@ -121,13 +124,13 @@ async def test_day_old_jobs_of_a_valid_certificate_are_copied_and_run(site, skip
     assert {message.id for message in site.billed} == set(ids)
 
 
-async def test_jobs_of_a_revoked_certificate_need_a_retry(site):
+async def test_jobs_of_a_revoked_certificate_need_a_retry_by_id(site):
     keeper = await site.keeper("a")
     web = await site.web(keeper)
     ids = await publish(web, JOBS, copies=1)
     await web.shutdown()
     site.ca.revoke("web")
-    await retry_and_bill_from_a_replacement(site, keeper, ids)
+    await retry_and_bill_from_a_replacement(site, keeper, ids, needs_ids=True)
 
 
 # --- the state directory --------------------------------------------------------------------------
