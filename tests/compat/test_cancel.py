@@ -1,0 +1,310 @@
+"""Listing, reading and canceling jobs next to 0.8.0, the last release that cannot do so."""
+
+import asyncio
+import json
+import subprocess
+from collections import Counter
+
+import pytest
+
+from plumtree_quic import AsyncClient, Client, ConfigError, PlumtreeError
+from plumtree_quic.admin.control_client import send_request, socket_path
+from plumtree_quic.messages.keepers import MAX_RANGES
+from tests.compat.conftest import between, since
+from tests.rigs.cancel_site import (
+    CURRENT,
+    MANY_JOBS,
+    CancelSite,
+    backlog,
+    leave,
+    losses,
+    pending_ids,
+    publish_batch,
+    run_command,
+)
+from tests.rigs.durable import kept
+from tests.rigs.keeper_site import (
+    GROUP,
+    KEEP_FOR,
+    LARGE_BYTES,
+    PYTHON,
+    TOPIC,
+    WITHOUT_PUBLISHERS,
+    compare_often,
+    job,
+    publish,
+)
+from tests.rigs.waiting import WAIT_S, until
+
+pytestmark = pytest.mark.slow
+without_cancel = between("0.8.0", "0.8.0")
+with_copies = since("0.8.0", ci=[])
+both_declarations = pytest.mark.parametrize(
+    "keep_for", [WITHOUT_PUBLISHERS, KEEP_FOR], ids=["declaring_publisher", "keeper"]
+)
+JOBS = range(6)
+CANCELED = [0, 2, 3]
+REMAINING = [1, 4, 5]
+
+# Lists the failed jobs, retries the first and discards the second.
+RELEASED_CLIENT = """
+import json, sys
+from plumtree_quic import Client
+
+with Client(sys.argv[1], timeout=60) as client:
+    ids = [job.id for job in client.failed("billing")]
+    counts = [client.retry_failed("billing", ids[:1]), client.discard_failed("billing", ids[1:2])]
+    print(json.dumps([list(map(str, ids)), counts]))
+"""
+
+
+@pytest.fixture
+async def site(tmp_path, monkeypatch):
+    compare_often(monkeypatch)
+    async with CancelSite(tmp_path) as site:
+        yield site
+
+
+def client_of(state_dir):
+    return AsyncClient(state_dir, timeout=WAIT_S)
+
+
+def counts(keeper):
+    """Return how many pending and failed jobs a keeper's process has."""
+    group = keeper.kept()
+    return group["pending"], group["failed"]
+
+
+def kept_groups(directory):
+    return send_request(socket_path(directory), {"op": "status"}, timeout_s=WAIT_S)["kept_groups"]
+
+
+async def fail_jobs(site, keeper, numbers):
+    """Leave these jobs as failed on a keeper's process, with no worker. Return their IDs."""
+    site.declined = set(numbers)
+    web = await site.web(keeper)
+    ids = await publish(web, numbers, copies=1)
+    await leave(web)
+    worker = await site.worker(keeper)
+    await keeper.until(lambda: counts(keeper) == (0, len(numbers)))
+    await leave(worker)
+    site.declined = set()
+    return ids
+
+
+async def fill(site, keeper, keep_for):
+    """Give JOBS to the process of keeper "a", of which the last is large. Return their IDs."""
+    if keep_for == KEEP_FOR:
+        web = await site.web(keeper)
+        ids = await publish(web, JOBS, copies=1)
+        await leave(web)
+        return ids
+    async with client_of(site.disk("a")) as client:
+        return [(await client.broadcast(payload_of(number), TOPIC)).id for number in JOBS]
+
+
+def payload_of(number):
+    return job(number, LARGE_BYTES * (number == JOBS[-1]))
+
+
+# --- workers and keepers --------------------------------------------------------------------------
+
+
+@with_copies
+@pytest.mark.parametrize("worker_count", [1, 2])
+async def test_released_workers_drop_canceled_jobs_from_their_backlog(site, released, worker_count):
+    keeper = await site.keeper("a")
+    starts = [site.gated_worker(released, keeper) for _ in range(worker_count)]
+    workers = await asyncio.gather(*starts)
+
+    def printed(prefix):
+        return [number for each in workers for number in each.numbers(prefix)]
+
+    def have_backlog(size):
+        return all(each.numbers("backlog ")[-1:] == [size] for each in workers)
+
+    await until(lambda: kept(keeper).replicas == worker_count)
+    web = await site.web(keeper)
+    await publish_batch(web, MANY_JOBS, copies=1)
+    await until(lambda: have_backlog(len(MANY_JOBS)) and len(printed("started ")) == worker_count)
+
+    ids = await pending_ids(keeper)
+    canceled = set(MANY_JOBS[::2]).difference(printed("started "))
+    remaining = set(MANY_JOBS) - canceled
+    assert len(canceled) > MAX_RANGES
+    assert await keeper.cancel_pending(GROUP, [ids[each] for each in canceled]) == len(canceled)
+    if worker_count > 1:  # the call waits for only one of them, which tells the other
+        await until(lambda: have_backlog(len(remaining)))
+
+    site.open_gate()
+    await until(lambda: remaining <= set(printed("billed ")) and have_backlog(0))
+    await until(lambda: not kept(keeper).pending)
+    assert Counter(printed("started ")) == Counter(remaining)
+    stats = keeper.stats()
+    assert (kept(keeper).failed, losses(stats), stats["strikes"]) == (0, {}, 0)
+
+
+@with_copies
+async def test_released_keeper_takes_over_a_cancellation(site, released):
+    new = await site.keeper("new")
+    old = await site.keeper_process(released, "old", new)
+    web = await site.web(new, old)
+    ids = await publish(web, JOBS)
+    await leave(web)
+
+    assert await new.cancel_pending(GROUP, [ids[each] for each in CANCELED]) == len(CANCELED)
+    assert counts(old) == (len(REMAINING), 0)
+    await leave(new)
+
+    await site.drain(old)
+    assert site.calls == Counter(REMAINING)
+    stats = old.stats()
+    assert (counts(old), losses(stats), stats["strikes"], stats["errors"]) == ((0, 0), {}, 0, 0)
+
+
+# --- sockets --------------------------------------------------------------------------------------
+
+
+@without_cancel
+async def test_released_node_is_too_old_and_keeps_its_jobs(site, released, capsys):
+    old = await site.keeper_process(released, "a")
+    failed = await fail_jobs(site, old, JOBS[:2])
+    ids = failed + await publish(await site.web(old), JOBS[2:], copies=1)
+    # Encoded, these exceed the node's max_message_size.
+    many_ids = [*ids, *(f"web/{epoch}/1" for epoch in range(100_000))]
+
+    def call_client():
+        with Client(site.disk("a"), timeout=WAIT_S) as client:
+            receipt = client.broadcast(b"tea", "orders")
+            for op, *arguments in [
+                ("pending",),
+                ("read_jobs", ids),
+                ("read_jobs", many_ids),
+                ("cancel_pending",),
+                ("cancel_pending", ids),
+                ("cancel_pending", many_ids),
+            ]:
+                with pytest.raises(ConfigError, match=f"too old for {op}; upgrade it"):
+                    getattr(client, op)(GROUP, *arguments)
+            receipt.covered()  # only the same connection can ask this
+            return [each.id for each in client.failed(GROUP)]
+
+    assert await asyncio.to_thread(call_client) == failed
+    for name, *words in [
+        ("pending",),
+        ("pending", "--payloads"),
+        ("pending", "--cancel", "--all"),
+        ("pending", "--cancel", *ids),
+        ("pending", "--cancel", *many_ids),
+        ("failed", "--payloads"),
+    ]:
+        code, out, err = await run_command(capsys, name, site.disk("a"), *words)
+        assert (code, out, "too old for this command" in err) == (1, "", True), (words[:2], err)
+
+    code, out, _ = await run_command(capsys, "failed", site.disk("a"))
+    assert (code, [line.split()[0] for line in out.splitlines()]) == (0, list(map(str, failed)))
+    assert counts(old) == (len(JOBS) - len(failed), len(failed))
+
+
+@without_cancel
+@pytest.mark.parametrize("first", ["old", "new"])
+async def test_released_instance_in_a_shared_state_directory_is_reported(
+    site, released, capsys, first
+):
+    shared = site.disk("shared")
+    environs = {"old": released, "new": CURRENT}
+    directories = {}
+    ids = {}
+    for name in sorted(environs, key=lambda each: each != first):
+        known = set(directories.values())
+        await site.keeper_process(
+            environs[name], "auto", state_dir=shared, keep_for=WITHOUT_PUBLISHERS
+        )
+        await until(lambda: len(list(shared.rglob("admin.sock"))) > len(directories))
+        (directories[name],) = {each.parent for each in shared.rglob("admin.sock")} - known
+        async with client_of(directories[name]) as client:
+            ids[name] = (await client.broadcast(job(0), TOPIC)).id
+    report = f"the instance in {directories['old']}: the node is too old"
+
+    # Whichever instance the client connects to, it must not get a partial result.
+    async with client_of(shared) as client:
+        with pytest.raises(PlumtreeError, match="too old"):
+            await client.pending(GROUP)
+        with pytest.raises(PlumtreeError, match="too old"):
+            await client.read_jobs(GROUP, ids.values())
+        with pytest.raises(PlumtreeError, match="too old"):
+            await client.cancel_pending(GROUP)
+
+    code, out, err = await run_command(capsys, "pending", shared, "--json")
+    assert (code, json.loads(out)["id"]) == (1, str(ids["new"]))
+    assert report in err
+    code, out, err = await run_command(capsys, "pending", shared, "--cancel", "--all", "--json")
+    assert (code, json.loads(out)) == (1, {"canceled": 1})
+    assert report in err
+    left = {
+        name: [each["pending"] for each in kept_groups(directory)]
+        for name, directory in directories.items()
+    }
+    assert left == {"old": [1], "new": [0]}
+
+
+@with_copies
+async def test_released_client_and_command_list_retry_and_discard(site, released):
+    async def run_released(*arguments):
+        command = [*PYTHON, *map(str, arguments)]
+        options = {"env": released, "text": True, "timeout": WAIT_S}
+        return await asyncio.to_thread(subprocess.check_output, command, **options)
+
+    keeper = await site.keeper_process(CURRENT, "a")
+    ids = list(map(str, await fail_jobs(site, keeper, JOBS[:5])))
+
+    assert json.loads(await run_released("-c", RELEASED_CLIENT, site.disk("a"))) == [ids, [1, 1]]
+    command = ("-m", "plumtree_quic", "failed", "--state-dir", site.disk("a"), GROUP, "--json")
+    listed = await run_released(*command)
+    assert [json.loads(line)["id"] for line in listed.splitlines()] == ids[2:]
+    assert json.loads(await run_released(*command, "--discard", ids[2])) == {"discarded": 1}
+    assert json.loads(await run_released(*command, "--retry", "--all")) == {"retried": 2}
+
+    await site.drain(keeper)
+    assert (site.calls, counts(keeper)) == (Counter([0, 3, 4]), (0, 0))
+
+
+# --- stores ---------------------------------------------------------------------------------------
+
+
+@with_copies
+@both_declarations
+async def test_rollback_after_a_cancellation_keeps_only_the_other_jobs(site, released, keep_for):
+    new = await site.keeper_process(CURRENT, "a", keep_for=keep_for)
+    ids = await fill(site, new, keep_for)
+    # No worker hears of it, so the record has the set that 0.8.0 does not know.
+    async with client_of(site.disk("a")) as client:
+        assert await client.cancel_pending(GROUP, [ids[each] for each in CANCELED]) == len(CANCELED)
+    await new.stop()
+
+    old = await site.keeper_process(released, "a", keep_for=keep_for)
+    await old.until(lambda: counts(old) == (len(REMAINING), 0))
+    await site.drain(old)
+    assert Counter(each.id for each in site.billed) == Counter(ids[each] for each in REMAINING)
+    stats = old.stats()
+    assert (counts(old), losses(stats), stats["errors"]) == ((0, 0), {}, 0)
+
+
+@with_copies
+@both_declarations
+async def test_jobs_in_a_released_store_are_listed_read_and_canceled(site, released, keep_for):
+    old = await site.keeper_process(released, "a", keep_for=keep_for)
+    ids = await fill(site, old, keep_for)
+    await old.stop()
+
+    keeper = await site.keeper("a", keep_for=keep_for)
+    listed = await keeper.pending(GROUP)
+    assert [(each.id, each.topic) for each in listed] == [(each, TOPIC) for each in ids]
+    messages = await keeper.read_jobs(GROUP, ids)
+    assert [each.payload for each in messages] == list(map(payload_of, JOBS))
+    assert await keeper.cancel_pending(GROUP, [ids[each] for each in CANCELED]) == len(CANCELED)
+
+    worker = await site.worker(keeper)
+    await until(lambda: not kept(keeper).pending and not backlog(worker))
+    assert site.calls == Counter(REMAINING)
+    assert (kept(keeper).failed, losses(keeper.stats())) == (0, {})
