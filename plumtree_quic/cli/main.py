@@ -161,14 +161,7 @@ def run(arguments: Sequence[str]) -> int:
         return error.exit_code
     except (click.Abort, KeyboardInterrupt):
         return 130
-    except OSError as error:
-        if not isinstance(error, BrokenPipeError):  # a closed pipe (`| head`) needs no message
-            prefix = f"{error.filename}: " if error.filename else ""
-            _print_error(f"{prefix}{error.strerror or error}")
-        # Redirect stdout so that the flush at exit cannot fail (Python's "Note on SIGPIPE").
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        return 1
-    except PlumtreeError as error:
+    except PlumtreeError as error:  # first, because a TimedOut is an OSError too
         _print_error(str(error))
         if isinstance(error, IdentityConflict):
             # Exit code 3 tells a supervisor not to restart us: two processes with one identity
@@ -176,6 +169,13 @@ def run(arguments: Sequence[str]) -> int:
             return 3
         is_usage_error = isinstance(error, ConfigError) and not isinstance(error, CredentialsError)
         return 2 if is_usage_error else 1
+    except OSError as error:
+        if not isinstance(error, BrokenPipeError):  # a closed pipe (`| head`) needs no message
+            prefix = f"{error.filename}: " if error.filename else ""
+            _print_error(f"{prefix}{error.strerror or error}")
+        # Redirect stdout so that the flush at exit cannot fail (Python's "Note on SIGPIPE").
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        return 1
     return result if isinstance(result, int) else 0
 
 

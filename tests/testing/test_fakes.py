@@ -144,3 +144,13 @@ async def test_fakes_with_a_store_can_declare_a_group():
     assert [job.id for job in await web.failed("billing")] == [receipt.id]
     assert await web.retry_failed("billing") == 1
     assert attempts == [b"tea", b"tea"]
+
+
+async def test_fakes_list_read_and_cancel_pending_jobs():
+    web, _ = fake_nodes(2, store=True)
+    web.keep_for("billing", topics="charges", replicas="/node/b")
+    receipt = await web.broadcast(b"tea", "charges")
+    assert [job.id for job in await web.pending("billing")] == [receipt.id]
+    assert [job.payload for job in await web.read_jobs("billing", [receipt.id])] == [b"tea"]
+    assert await web.cancel_pending("billing") == 1
+    assert await web.pending("billing") == []
