@@ -14,6 +14,7 @@ from tests.soak.system.history import (
     GROUP,
     Blackout,
     Call,
+    Cancellation,
     ClusterRestart,
     Confirmation,
     Event,
@@ -1579,3 +1580,25 @@ def test_confirmed_job_must_not_be_reported_in_a_cluster_restart(restarted_with_
     story.call("worker#2", confirm(story, story.publish(9.5)), 21.0)
     story[name].losses.append((10.5, "group_dropped_abandoned", 1))
     assert "reports are true" in violated_by_restart(story)
+
+
+@pytest.mark.parametrize(
+    ("features", "cut_off", "healed_at", "is_excused"),
+    [
+        ("", "worker#1", 30.0, True),
+        ("", "worker#1", 10.0, False),
+        ("", "api-1", 30.0, False),
+        ("keeper", "api-1", 30.0, True),
+        ("keeper", "api-2", 30.0, False),
+    ],
+)
+def test_canceled_job_starts_only_if_its_replica_could_not_know(
+    features, cut_off, healed_at, is_excused
+):
+    story = Story(f"groups durable declared {features}", "worker#1")
+    sent = story.publish(1.0)
+    story.history.cancellations[sent] = [Cancellation(story["api-1"], 3.0, 3.0)]
+    story.partition(cut_off, 2.0, healed_at)
+    assert story.violated == []
+    story.call("worker#1", sent, 20.0)
+    assert ("canceled jobs do not start" not in story.violated) == is_excused

@@ -26,6 +26,7 @@ from plumtree_quic.proto.groups import horizon, replica
 from plumtree_quic.proto.groups.backlog import Backlog, Parcel
 from plumtree_quic.proto.groups.horizon import Horizon
 from plumtree_quic.proto.groups.peer import Peer
+from plumtree_quic.proto.keepers.declared import DeclaredGroup
 from plumtree_quic.proto.keepers.kept_group import KeptGroup
 from plumtree_quic.security.private import key_wrap, release
 from plumtree_quic.security.private.keyring import Keyring, TopicKey
@@ -81,6 +82,10 @@ def test_scenario_keeps_every_invariant(name, seed):
     elif name == "outbox_of_failed_jobs":
         assert outcome.counts["refused by a full outbox"] > 0
         assert outcome.counts["retries of failed jobs"] > 0
+    elif name == "canceled_jobs":
+        assert outcome.counts["canceled jobs"] == 10
+        assert outcome.counts["canceled before any call"] > 5
+        assert outcome.counts["jobs read"] == 30
     elif name == "fewer_instances":
         assert outcome.counts["adoptions"] == 1
     elif name == "every_disk_is_lost":
@@ -430,6 +435,29 @@ def test_keeper_that_does_not_offer_is_noticed(monkeypatch, impatient, name):
     monkeypatch.setattr(KeptGroup, "next_due", lambda _: None)
     monkeypatch.setattr(KeptGroup, "_barriers", lambda *_: ())
     assert "no loss" in run_scenario(name).invariants
+
+
+@pytest.mark.parametrize(
+    ("feature", "invariant"),
+    [("declared", "declared work is kept"), ("copies", "confirmed jobs are kept")],
+)
+def test_cancellation_that_closes_an_unnamed_job_is_noticed(
+    monkeypatch, impatient, feature, invariant
+):
+    cancel = DeclaredGroup.cancel
+
+    def cancel_one_more(declared, stream, ranges):
+        cancel(declared, stream, [(ranges[-1][1] + 1,) * 2])
+        return cancel(declared, stream, ranges)
+
+    monkeypatch.setattr(DeclaredGroup, "cancel", cancel_one_more)
+    scenario = SCENARIOS["canceled_jobs"]
+    assert run(scenario.plan(0, [feature]), scenario.script).invariants == {invariant}
+
+
+def test_cancellation_that_no_replica_hears_of_is_noticed(monkeypatch):
+    monkeypatch.setattr(DeclaredGroup, "tell", lambda *_: None)
+    assert run_scenario("canceled_jobs").invariants == {"canceled jobs do not start"}
 
 
 async def never_fetch(*_):

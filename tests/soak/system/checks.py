@@ -35,6 +35,10 @@
     keepers are empty (replacements.py). One hung disk blocks no `broadcast` for over 8 s, and its
     keeper catches up within a minute of recovering (hung_disks.py).
 
+A group need not run or list a job that a call of `cancel_pending` has named, whatever came of the
+call. Once that has returned, the job starts no call after 5 s (declared.py), and is not reported as
+lost (losses.py). `read_jobs` returns what was published (pending_jobs.py).
+
 Secrecy has no exemptions.
 """
 
@@ -92,6 +96,7 @@ def stranded_job(history, sample):
             and max(gone_at, held_at) + 2 * keepers.RECOVERY_S < sample.at
             and sample.at < sent.began_at + retention_s - SPREAD_S
             and not any(call.started_at < sample.at for call in calls)
+            and sample.at < history.may_be_canceled_at(sent)
         ):
             return sent
     return None
@@ -198,6 +203,7 @@ CHECKS = (
     losses.check_reports,
     losses.check_gaps,
     declared.check_kept,
+    declared.check_canceled,
     declared.check_listed,
     declared.check_unlisted,
     declared.check_alarm,
@@ -234,6 +240,7 @@ RESTART_CHECKS = (
     losses.check_dead_letters,
     losses.check_reports,
     losses.check_gaps,
+    declared.check_canceled,
     declared.check_listed,
     copies.check_confirmed,
     copies.check_kept_by,

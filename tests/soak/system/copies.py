@@ -1,4 +1,4 @@
-"""Rule 10: a job that `kept_by` has confirmed is run or listed as failed."""
+"""Rule 10: a job that `kept_by` has confirmed is run, canceled or listed as failed."""
 
 from math import inf
 
@@ -13,8 +13,10 @@ MAX_BLOCKED_S = 8.0
 
 
 def is_closed(history, sent):
-    """Whether a job or a retry of it was handled or dead-lettered, or listed and discarded."""
+    """Whether a job or a retry of it was handled, dead-lettered, canceled or discarded."""
     jobs = history.with_retries(sent)
+    if any(each in history.cancellations for each in jobs):
+        return True
     return any(losses.is_settled(history, GROUP, each) for each in jobs) or any(
         each.sent in jobs and not each.is_retry for each in history.resolutions
     )
@@ -22,6 +24,8 @@ def is_closed(history, sent):
 
 def is_kept(history, sent, disks):
     """Whether enough disks have a job, or a keeper can know that it needs no copy anymore."""
+    if sent in history.cancellations:
+        return True
     is_resolved = any(each.sent is sent for each in history.resolutions)
     has_run = not sent.is_buggy and any(map(history.is_final, history.calls_of(GROUP, sent)))
     return has_run or is_resolved or sum(disk.has_job(sent.id) for disk in disks) >= COPIES
@@ -47,7 +51,7 @@ def check_unlisted(history):
             continue
         reported_at = keepers.handed_over_at(history, KEEPERS[0], calls[-1].ended_at)
         resolved = (each.began_at for each in history.resolutions if each.sent is sent)
-        gone_at = min(resolved, default=inf)
+        gone_at = min([*resolved, history.may_be_canceled_at(sent)])
         for listing in history.listings:
             since = max(reported_at, listing.process.started_at)
             is_missing = since < listing.at < gone_at and sent not in listing.jobs

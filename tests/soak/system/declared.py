@@ -5,7 +5,7 @@ from math import ceil, inf
 
 from tests.soak.system import keepers, losses
 from tests.soak.system.exemptions import Finding, first_use
-from tests.soak.system.history import GROUP
+from tests.soak.system.history import GROUP, SPREAD_S
 from tests.soak.system.plan import INSTANCES, SMALL_OUTBOX
 from tests.soak.system.waits import MAX_WAIT_S
 
@@ -15,7 +15,7 @@ NEARLY_FULL = 0.9 * SMALL_OUTBOX
 
 
 def check_kept(history):
-    """A job is handled, dead-lettered, discarded or retried. There is no exemption."""
+    """A job is handled, dead-lettered, canceled, discarded or retried. There is no exemption."""
     if not history.processes_of(GROUP) or "copies" in history.plan:
         return
     for sent in losses.owed_to(history, GROUP):
@@ -25,7 +25,7 @@ def check_kept(history):
 
 
 def _is_done(history, sent):
-    if losses.is_settled(history, GROUP, sent):
+    if losses.is_settled(history, GROUP, sent) or sent in history.cancellations:
         return True
     resolutions = [each for each in history.resolutions if each.sent is sent]
     if not all(each.is_retry for each in resolutions):
@@ -36,6 +36,22 @@ def _is_done(history, sent):
         for each in history.sent[sent.number + 1 :]
         if each.original is (sent.original or sent)
     )
+
+
+def check_canceled(history):
+    """Once a cancellation has spread, its jobs start no call. Its node never lists them."""
+    for sent, cancellations in history.cancellations.items():
+        first = min(cancellations, key=lambda each: each.confirmed_at)
+        text = f"{first.process.name} had canceled {sent} at {first.confirmed_at:.3f}"
+        for call in history.calls_of(GROUP, sent):
+            if call.started_at > first.confirmed_at + SPREAD_S:
+                use = first_use("canceled job ran", history, first, call)
+                yield Finding("canceled jobs do not start", f"{text}, but it ran as {call}", use)
+        for listing in history.listings:
+            is_later = listing.process is first.process and listing.at > first.confirmed_at
+            if is_later and sent in listing.jobs:
+                yield Finding("canceled jobs are not listed", f"{text}; listed at {listing.at:.3f}")
+                break
 
 
 def check_listed(history):
@@ -68,8 +84,8 @@ def check_unlisted(history):
         known_at = keepers.handed_over_at(history, name, calls[-1].ended_at, MAX_WAIT_S)
         gone_at = min(
             [each.began_at for each in history.resolutions if each.sent is sent]
-            + [each.began_at for each in keepers.adoptions_of(history, name, sent.began_at)],
-            default=inf,
+            + [each.began_at for each in keepers.adoptions_of(history, name, sent.began_at)]
+            + [history.may_be_canceled_at(sent)]
         )
         for listing in history.listings:
             is_due = listing.process.name == name and known_at < listing.at < gone_at
@@ -130,14 +146,16 @@ def _released_at(history, sent):
     ends = [each.ended_at for each in history.resolutions if each.sent is sent]
     if not ends and losses.is_settled(history, GROUP, sent):
         ends = [call.ended_at for call in history.calls_of(GROUP, sent)]
-    return keepers.handed_over_at(history, sent.publisher.name, max(ends, default=inf))
+    closed_at = min(max(ends, default=inf), history.canceled_at(sent))
+    return keepers.handed_over_at(history, sent.publisher.name, closed_at)
 
 
 def _kept_until(history, sent):
     """Return the earliest time at which a job can have left its outbox."""
     resolved = (each.began_at for each in history.resolutions if each.sent is sent)
     started = (call.started_at for call in history.calls_of(GROUP, sent))
-    return min(resolved if sent.is_buggy else started, default=0.0)
+    canceled = (each.began_at for each in history.cancellations.get(sent, ()))
+    return min([*(resolved if sent.is_buggy else started), *canceled], default=0.0)
 
 
 def check_limit(history):

@@ -471,6 +471,7 @@ def replicas_out_of_reach(history, process, sent):
     replicas = history.processes_of(GROUP)
     calls = history.calls_of(GROUP, sent)
     done_at = min((call.ended_at for call in calls if history.is_final(call)), default=inf)
+    done_at = min(done_at, history.canceled_at(sent))
     if process.role == "worker":
         for partition in events.partitions_of(history, replicas):
             is_unfinished = sent.began_at < partition.ended_at and partition.began_at < done_at + 1
@@ -590,7 +591,8 @@ def expired_on_the_named_keeper(history, sent, at):
     """
     expires_at = sent.began_at + history.plan.work_retention_s(ARCHIVE)
     ends = [call.ended_at for call in history.calls_of(GROUP, sent) if history.is_final(call)]
-    known_at = keepers.handed_over_at(history, ARCHIVE, min(ends, default=inf), keepers.MEETING_S)
+    done_at = min([*ends, history.canceled_at(sent)])
+    known_at = keepers.handed_over_at(history, ARCHIVE, done_at, keepers.MEETING_S)
     if sent.is_job and expires_at <= min(at, known_at):
         name = sent.publisher.name
         for began_at, ended_at in keepers.downtimes_of(history, name):
@@ -1107,6 +1109,40 @@ def resolution_had_not_spread(history, listing, resolution):
             compared_at, listing.at
         ):
             yield loss
+
+
+# --- a canceled job starts ------------------------------------------------------------------------
+
+
+@excuses("canceled job ran")
+def replica_missed_the_cancellation(history, cancellation, call):
+    """The replica was cut off, and had not caught up when it started the job."""
+    for partition in events.partitions_of(history, [call.process]):
+        is_unaware = partition.began_at < cancellation.confirmed_at + SPREAD_S
+        if is_unaware and call.started_at < partition.ended_at + SPREAD_S:
+            yield partition
+
+
+@excuses("canceled job ran")
+def keeper_missed_the_cancellation(history, cancellation, call):
+    """Another keeper offered its copy while the node that had canceled the job was away.
+
+    A named keeper without `publishers` hears of a cancellation only from a replica. One with
+    `publishers` misses it only if it is away too, or cannot store it.
+    """
+    name = cancellation.process.name
+    first, last = cancellation.began_at, call.started_at
+    unaware = [
+        other
+        for other in history.plan.keeper_names
+        if other == ARCHIVE
+        or any(
+            other != name and began_at < last and first < ended_at
+            for began_at, ended_at in keepers.obstacles_to_confirming(history, other)
+        )
+    ]
+    if unaware and keepers.is_away(history, name, max(first, call.process.started_at), last):
+        yield Event("no keeper", [name, *unaware], first, last)
 
 
 # --- a node is not healthy ------------------------------------------------------------------------

@@ -37,6 +37,7 @@ def check_pending(history):
     """
     for sent in () if "copies" in history.plan else history.sent:
         is_owed = sent.is_job and history.restarts_began_at <= sent.accepted_at < inf
+        is_owed = is_owed and sent not in history.cancellations
         if is_owed and not sent.is_buggy and not losses.is_settled(history, GROUP, sent):
             yield Finding("pending jobs survive a restart", f"{GROUP} lacks {sent}")
 

@@ -234,12 +234,21 @@ class Resolution:
 
 
 @attrs.define(eq=False)
+class Cancellation:
+    """A call of `cancel_pending`. `confirmed_at` is when it returned, if it counted every job."""
+
+    process: Process
+    began_at: float
+    confirmed_at: float = inf
+
+
+@attrs.define(eq=False)
 class Confirmation:
     """A call of `accepted_by` or `kept_by`. `outcome` is "waiting", "ok", or the name of its error.
 
     Attributes:
         was_held: whether a replica had held the message when the call returned. For `kept_by`,
-            whether enough disks had it, or it was closed.
+            whether enough disks had it, or it was closed. A canceled job counts as held.
         is_dropped: whether the error says that a replica has dropped it.
         ended_at: when `kept_by` returned or raised.
     """
@@ -316,6 +325,7 @@ class History:
         rested: the jobs that have waited for a retry without a slot.
         dead_letters: the error in each dead letter, by consumer and message number.
         slowdowns: when a member's downlink was below the traffic.
+        cancellations: those that named each job.
         other_group: the messages for which the witness's own group has called its function.
         adoptions: when an instance opened the store of its sibling, which the event names.
         kept_by: the call of `kept_by` for each job.
@@ -351,6 +361,7 @@ class History:
     cluster_restarts: list[ClusterRestart] = attrs.field(factory=list)
     listings: list[Listing] = attrs.field(factory=list)
     resolutions: list[Resolution] = attrs.field(factory=list)
+    cancellations: dict[Sent, list[Cancellation]] = attrs.field(factory=dict)
     other_group: list[Sent] = attrs.field(factory=list)
     adoptions: list[Event] = attrs.field(factory=list)
     confirmations: list[Confirmation] = attrs.field(factory=list)
@@ -398,6 +409,14 @@ class History:
         """Whether `kept_by` has returned for a job, or for the one that it retries."""
         confirmation = self.kept_by.get(sent.original or sent)
         return confirmation is not None and confirmation.outcome == "ok"
+
+    def may_be_canceled_at(self, sent):
+        """Return when a cancellation first named a job, whatever came of that call."""
+        return min((each.began_at for each in self.cancellations.get(sent, ())), default=inf)
+
+    def canceled_at(self, sent):
+        """Return when a job was first known to be canceled."""
+        return min((each.confirmed_at for each in self.cancellations.get(sent, ())), default=inf)
 
     def calls_of(self, consumer, sent):
         return self.calls[consumer].get(sent.number, [])

@@ -36,6 +36,8 @@ def check_delivery(history):
                 continue
             if consumer == GROUP and keepers.is_declared(history, sent):
                 continue  # see declared.py and copies.py
+            if consumer == GROUP and sent in history.cancellations:
+                continue
             found = list(uses_for_loss(history, consumer, sent))
             calls = ", ".join(map(str, history.calls_of(consumer, sent))) or "none"
             text = f"{consumer} lacks {sent}; calls: {calls}"
@@ -158,7 +160,11 @@ def _use_for_job(history, process, sent):
         found = (first_use("not received", history, replicas, each) for each in parts)
         return next(filter(None, found), None)
     if not is_settled(history, GROUP, sent):
-        return next(uses_for_loss(history, GROUP, sent), None)
+        if history.canceled_at(sent) == inf:
+            return next(uses_for_loss(history, GROUP, sent), None)
+        # A canceled job is not lost, unless a replica gave it up before it heard of that.
+        if use := next(uses("given up", history, sent), None):
+            return use
     if (GROUP, sent.number) in history.dead_letters and sent.failures != ALWAYS:
         return next(uses("given up", history, sent), None)
     return first_use("false report", history, process, sent)

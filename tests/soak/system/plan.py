@@ -160,6 +160,9 @@ DURABLE_FEATURES = {
         needs=("declared",),
         excludes=("dead_letters",),
     ),
+    "cancellations": Feature(
+        0.7, "pending jobs are listed, read and canceled", needs=("declared",)
+    ),
     "adoption": Feature(
         0.5,
         "one of two instances stops while no replica runs, and the other adopts its work",

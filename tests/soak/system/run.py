@@ -20,6 +20,7 @@ from tests.soak.system.history import GROUP, REJOIN_S, WITNESS, History
 from tests.soak.system.hung_disks import HungDisks
 from tests.soak.system.maps import maps_of
 from tests.soak.system.overload import Overload
+from tests.soak.system.pending_jobs import Canceler
 from tests.soak.system.plan import SLOW_BYSTANDER, Plan
 from tests.soak.system.replacements import Replacements
 from tests.soak.system.secrecy import Secrecy
@@ -69,6 +70,7 @@ class System:
         self.blackouts = Blackouts(self.deployment, self.workload)
         self.overload = Overload(self.deployment, self.workload)
         self.operator = Operator(self.deployment)
+        self.canceler = Canceler(self.deployment)
         self.replacements = Replacements(
             self.deployment, self.workload, self.faults, self.blackouts
         )
@@ -121,6 +123,7 @@ class System:
                 await self.workload.burst(publisher, 5)
         deployment.log("the faults have ended")
         self.operator.resolved_share = 1.0
+        self.canceler.is_active = False
         self.workload.max_work_s = 0.05  # idle nodes cost CPU time too
         for publisher in deployment.serving("api"):  # only a later message reveals a gap
             await self.workload.publish(publisher, topic="news", size=20)
@@ -134,7 +137,9 @@ class System:
 
     async def restart_cluster(self):
         deployment = self.deployment
+        self.canceler.is_active = True
         await ClusterRestarts(deployment, self.workload, self.blackouts).inject()
+        self.canceler.is_active = False
         deadline = self.history.blackouts[-1].ended_at + OBSERVATION_S
         await self._until_handled([finished.check_pending, copies.check_confirmed])
         if "copies" in self.plan:
@@ -268,6 +273,9 @@ def count(history):
         for sent in losses.owed_to(history, consumer):
             if losses.is_settled(history, consumer, sent):
                 counts["handled"] += 1
+            elif consumer == GROUP and sent in history.cancellations and sent not in listed:
+                has_started = history.calls_of(GROUP, sent)
+                counts["canceled after a call" if has_started else "canceled before any call"] += 1
             else:
                 is_listed = consumer == GROUP and sent in listed
                 counts["listed as failed" if is_listed else "lost"] += 1

@@ -7,7 +7,7 @@ import attrs
 
 from plumtree_quic.messages.keys import RelayedGrant
 from tests.rigs.private import filter_frames
-from tests.soak.system.history import ALWAYS, GROUP
+from tests.soak.system.history import ALWAYS, GROUP, SPREAD_S
 from tests.soak.system.plan import INSTANCES, SMALL_OUTBOX, Plan, with_needs
 from tests.soak.system.policies import PRIVATE_TOPICS, PUBLIC_TOPIC
 from tests.soak.system.sites import HUB
@@ -520,6 +520,29 @@ async def outbox_of_failed_jobs(system):
     system.operator.resolved_share = 0.3
     await asyncio.sleep(15.0)
     await system.workload.burst(system.deployment.process("api-1"), 10)
+
+
+@scenario("declared private keys fifo", **SMALL_SHOP | {"replicas": 2})
+async def canceled_jobs(system):
+    """Every third job is canceled, first in the replicas' backlog and then while none runs."""
+    deployment, workload, canceler = system.deployment, system.workload, system.canceler
+    keeper = deployment.process(system.plan.declarer_names[0])
+
+    async def publish_and_cancel():
+        await workload.burst(deployment.process("api-1"), 15, 0.05)
+        await asyncio.sleep(2.0)
+        jobs = await canceler.list_jobs(keeper)
+        await canceler.read(keeper, jobs)
+        await canceler.cancel(keeper, jobs[::3])
+        await asyncio.sleep(SPREAD_S + 1.0)
+
+    workload.database.clear()
+    await publish_and_cancel()
+    workload.database.set()
+    await asyncio.sleep(2.0)
+    blackout = await system.blackouts.begin(is_graceful=True)
+    await publish_and_cancel()
+    await system.blackouts.end(blackout)
 
 
 @scenario("adoption private keys fifo", **SMALL_SHOP)

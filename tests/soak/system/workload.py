@@ -216,6 +216,7 @@ class Workload:
             outcome = type(error).__name__
             is_dropped = DROPPED in str(error)
         was_held = any(sent.id in each.held for each in self._history.processes_of(GROUP))
+        was_held = was_held or sent in self._history.cancellations
         confirmation = Confirmation(sent, timeout_s, outcome, was_held, is_dropped)
         self._history.confirmations.append(confirmation)
         self._history.counts[f"accepted_by {outcome}"] += 1
