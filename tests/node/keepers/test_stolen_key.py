@@ -83,28 +83,46 @@ async def test_jobs_of_a_rejected_publisher_need_their_ids(site, denial):
     await until(lambda: 0 in site.calls)
 
 
-@pytest.mark.threat("revocation")
-@pytest.mark.parametrize("settings", [{}, {"keep_for": WITHOUT_PUBLISHERS}], ids=["keeper", "own"])
-async def test_job_under_the_nodes_own_id_needs_its_id(site, settings):
-    """A thief publishes under a stopped node's own ID. That node retries only its genuine jobs."""
-    relay = await site._start(
-        Node.from_env(
-            site.environ("billing", state_dir=site.disk("relay"), storage__enabled="true"), join=True
-        )
-    )
-    node = await site.keeper("a", relay, **settings)
-    await (await node.broadcast(job(0), TOPIC)).covered()
-    await node.shutdown()
-    async with Node.from_env(site.environ("keeper", relay, instance="a"), join=True) as thief:
+async def forge_as_instance_a(site, seed):
+    async with Node.from_env(site.environ("keeper", seed, instance="a"), join=True) as thief:
         await thief.ready()
-        await (forged := await thief.broadcast(job(1), TOPIC)).covered()
-    node = await site.keeper("a", relay, **settings)
-    await until(lambda: kept(node).pending + kept(node).failed == 2)
-    await node.shutdown()
-    steal_and_revoke(site, "keeper")
+        receipt = await thief.broadcast(job(1), TOPIC)
+        await receipt.covered()
+    return receipt.id
 
-    node = await site.keeper("a", **settings)
+
+async def assert_only_the_forgery_stays(site, forged_id, instance, **settings):
+    steal_and_revoke(site, "keeper")
+    node = await site.keeper(instance, **settings)
     await until(lambda: kept(node).failed == 2)
     with pytest.raises(NotAllowed, match="may be forged"):
         await node.retry_failed(GROUP)
-    assert await failed_ids(node) == [forged.id]
+    assert await failed_ids(node) == [forged_id]
+
+
+@pytest.mark.threat("revocation")
+async def test_job_under_a_keepers_own_id_needs_its_id(site):
+    """A thief publishes under a stopped keeper's ID. That keeper does not take it for its own."""
+    node, other = await site.keepers("a", "b")
+    await confirm(await node.broadcast(job(0), TOPIC))
+    await node.shutdown()
+    forged_id = await forge_as_instance_a(site, other)
+    node = await site.keeper("a", other)
+    await until(lambda: kept(node).pending == 2)
+    for each in (node, other):
+        await each.shutdown()
+    await assert_only_the_forgery_stays(site, forged_id, "a")
+
+
+@pytest.mark.threat("revocation")
+async def test_job_under_a_publishers_former_id_needs_its_id(site):
+    """A thief uses a publisher's former instance name. The publisher retries only its own job."""
+    settings = {"keep_for": WITHOUT_PUBLISHERS, "state_dir": site.disk("a")}
+    node = await site.keeper("a", **settings)
+    await node.broadcast(job(0), TOPIC)
+    await node.shutdown()
+    node = await site.keeper("renamed", **settings)
+    forged_id = await forge_as_instance_a(site, node)
+    await until(lambda: kept(node).pending == 2)
+    await node.shutdown()
+    await assert_only_the_forgery_stays(site, forged_id, "renamed", **settings)
