@@ -5,7 +5,7 @@ The other keepers read the change in this one's record. proto/keepers/untold.py 
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 import attrs
 
@@ -38,8 +38,10 @@ class Cancellation:
     _save: Callable[[], Awaitable[None]]
     _wake: Callable[[KeptGroup], None]
 
-    async def cancel(self, name: str, ids: Ids) -> int:
-        """See `Node.cancel_pending`."""
+    async def cancel(
+        self, name: str, ids: Ids, readiness: Callable[[], Sequence[str]], scan: Callable[[], None]
+    ) -> int:
+        """See `Node.cancel_pending`. `scan` looks for new replicas among the members."""
         declared = await self._jobs.group(name)
         if declared.has_publishers and not self._directory.is_named(declared):
             raise NotAllowed(
@@ -53,7 +55,27 @@ class Cancellation:
             for ranges in _slices(seqs):
                 count += self._cancel_slice(await self._jobs.group(name), stream, ranges)
                 await asyncio.sleep(0)
-        await self._wait_until_known(name, count)
+        version = (await self._jobs.group(name)).version
+        unaware: list[NodeId] = []
+        problem = "its store has not written that yet"
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                await self._save()
+                # A node that has just started would conclude that no replica runs.
+                while self._may_miss_replicas(await self._jobs.group(name)) and readiness():
+                    problem = f"it is not ready ({'; '.join(readiness())})"
+                    await asyncio.sleep(POLL_INTERVAL_S)
+                scan()
+                while unaware := self._unaware(await self._jobs.group(name), version):
+                    names = ", ".join(each.name for each in unaware)
+                    problem = f"it has not been able to tell {names} yet"
+                    await asyncio.sleep(POLL_INTERVAL_S)
+        except TimeoutError:
+            raise NotCovered(
+                f"jobs of group {name!r} are canceled on this node ({count:,} by this call), but "
+                f"may still run, because {problem}; it keeps trying",
+                tuple(unaware),
+            )
         return count
 
     def _cancel_slice(self, declared: DeclaredGroup, stream: Process, ranges: list[Range]) -> int:
@@ -70,23 +92,9 @@ class Cancellation:
             self._wake(group)
         return size_of(canceled)
 
-    async def _wait_until_known(self, name: str, count: int) -> None:
-        version = (await self._jobs.group(name)).version
-        unaware: list[NodeId] = []
-        problem = "its store has not written that yet"
-        try:
-            async with asyncio.timeout(TIMEOUT_S):
-                await self._save()
-                while unaware := self._unaware(await self._jobs.group(name), version):
-                    names = ", ".join(each.name for each in unaware)
-                    problem = f"it has not been able to tell {names} yet"
-                    await asyncio.sleep(POLL_INTERVAL_S)
-        except TimeoutError:
-            raise NotCovered(
-                f"this node has canceled {count:,} jobs of group {name!r}, but they may still run, "
-                f"because {problem}; it keeps trying",
-                tuple(unaware),
-            )
+    def _may_miss_replicas(self, declared: DeclaredGroup) -> bool:
+        has_replicas = any(each.replicas for each in self._directory.serving(declared))
+        return bool(declared.untold) and not has_replicas
 
     def _unaware(self, declared: DeclaredGroup, version: int) -> list[NodeId]:
         """Return who has yet to hear of canceled jobs. One replica tells all the others."""

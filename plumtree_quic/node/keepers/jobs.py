@@ -76,17 +76,20 @@ class Jobs:
         """
         if ids is None:
             return among[0].clone()
-        streams = self._by_prefix({stream for each in among for stream in each})
+        known = ((await self.group(name)).seen, *among)
+        streams = self._by_prefix({stream for each in known for stream in each})
         selected: SeqSets[Process] = SeqSets()
         for count, job_id in enumerate(ids, 1):
             match = _ID.fullmatch(unique_text(job_id))
             prefix, seq = (match[1], int(match[2])) if match else ("", 0)
             span = [(seq, seq)]
-            found = [at for at in streams.get(prefix, ()) if any(s.inside(at, span) for s in among)]
-            if len(found) == 1:
+            candidates = streams.get(prefix, [])
+            found = [at for at in candidates if any(each.inside(at, span) for each in among)]
+            # The pending job that was meant may have finished since it was listed.
+            if len(found if must_be_failed else candidates) == len(found) == 1:
                 selected.add(found[0], span)
             elif found:
-                origins = sorted(str(self._holdings.archive.origin_of(each)) for each in found)
+                origins = sorted(str(self._holdings.archive.origin_of(at)) for at in candidates)
                 raise ConfigError(
                     f"the ID {quote(job_id)} fits jobs of {' and '.join(origins)}; write the "
                     "publisher's full node ID in place of its name; nothing was changed"

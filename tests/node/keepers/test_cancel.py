@@ -183,7 +183,7 @@ async def test_id_that_fits_two_publishers_needs_the_full_node_id():
         # Now the keeper has a job of that publisher too.
         archive = keeper._keeper("g").holdings.archive
         stream = (b"x" * 16, twin.epoch)
-        record_of(keeper).pending.add(stream, [(1, 1)])
+        record_of(keeper).adopt(stream, [(1, 1)], [(1, 1)], ())
         origin_of = archive.origin_of
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(
@@ -194,6 +194,8 @@ async def test_id_that_fits_two_publishers_needs_the_full_node_id():
             with pytest.raises(ConfigError, match="full node ID"):
                 await keeper.cancel_pending("g", [str(genuine)])
             assert await keeper.cancel_pending("g", [f"{twin.origin}/{twin.epoch}/1"]) == 1
+            with pytest.raises(ConfigError, match="full node ID"):
+                await keeper.cancel_pending("g", [str(twin)])
         assert await ids_of(keeper) == [genuine]
 
 
@@ -343,7 +345,9 @@ async def test_worker_that_ignores_the_ranges_is_reported_and_told_again(monkeyp
         ids = await ids_of(shop.web)
         with monkeypatch.context() as patch:
             patch.setattr(answers.Answers, "_may_remember", lambda *_: False)
-            with pytest.raises(NotCovered, match=r"canceled 2 jobs .* may still run") as raised:
+            with pytest.raises(
+                NotCovered, match=r"\(2 by this call\), but may still run"
+            ) as raised:
                 await shop.web.cancel_pending("g", ids[1:3])
         assert raised.value.missing == (worker.node.id,)
         assert await shop.web.cancel_pending("g", ids[1:3]) == 0
@@ -365,6 +369,23 @@ async def test_crashed_worker_does_not_keep_the_call_waiting():
         await shop.add(1)
         await asyncio.sleep(20)
         assert_only_these_are_missing(shop, range(10, 20))
+
+
+@virtual
+async def test_node_that_has_just_started_waits_until_it_sees_the_workers():
+    async with cluster(1) as net:
+        shop = await declaring(net, **KEYLESS)
+        disk = shop.web._lifecycle.state.store
+        gate = hold(shop)
+        (worker,) = await shop.add(1)
+        await burst(shop, 10)
+        await stop(shop.web)
+        net.delay(0.1, worker.node, net[0])
+        async with shop.node("web", store=disk) as web:
+            assert await web.cancel_pending("g") == 10
+        gate.set()
+        await asyncio.sleep(10)
+        assert shop.calls == [0]
 
 
 # --- named keepers --------------------------------------------------------------------------------
