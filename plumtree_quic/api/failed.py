@@ -38,4 +38,7 @@ class FailedMessage(JobInfo):
         async with Node(quic, listen="127.0.0.1:0", store=MemoryStore()) as web:
             web.keep_for("billing", topics="charges", replicas="/node/billing")
             jobs: list[FailedMessage] = await web.failed("billing")
+
+    Attributes:
+        id, topic, published_at: as in `JobInfo`.
     """
