@@ -40,5 +40,7 @@ class FailedMessage(JobInfo):
             jobs: list[FailedMessage] = await web.failed("billing")
 
     Attributes:
-        id, topic, published_at: as in `JobInfo`.
+        id: the ID of the message, as in the replica's log.
+        topic: its topic.
+        published_at: see `JobInfo`.
     """

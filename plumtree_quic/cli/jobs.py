@@ -55,6 +55,10 @@ def change_jobs(
         count = sum(result.counts.values())
         summary = f"{state} jobs of group {group!r} {_VERBS[op]}: {count:,}"
         click.echo(json.dumps({_VERBS[op]: count}) if as_json else summary)
+        if not result.errors and (skipped_count := len(set(ids)) - count) > 0:
+            click.echo(
+                f"IDs that were skipped, because they are not {state}: {skipped_count:,}", err=True
+            )
     _report_problems(result)
 
 
@@ -81,7 +85,7 @@ def list_jobs(
         click.echo(f"{state} jobs of group {group!r} listed{place}: {len(jobs):,}", err=True)
     _report_problems(result)
     if unreadable_count:
-        raise PlumtreeError(f"cannot read {unreadable_count:,} jobs; their lines say why")
+        raise PlumtreeError(f"jobs that cannot be read: {unreadable_count:,}; their lines say why")
 
 
 def _read(

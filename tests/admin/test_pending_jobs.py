@@ -159,7 +159,8 @@ async def test_command_cancels(pki, tmp_path, command, monkeypatch):
         assert (await command("pending", "h"))[:2] == (1, "")
         assert (await command("pending", "g", "--cancel", ids[0], "a/1"))[:2] == (2, "")
         output = "pending jobs of group 'g' canceled: 1\n"
-        assert await command("pending", "g", "--cancel", ids[0], "gone/1/1") == (0, output, "")
+        note = "IDs that were skipped, because they are not pending: 1\n"
+        assert await command("pending", "g", "--cancel", ids[0], "gone/1/1") == (0, output, note)
         for piped, count in (("", 0), (lines[1], 1)):
             monkeypatch.setattr("sys.stdin", io.StringIO(piped))
             _, output, _ = await command("pending", "g", "--cancel", "--json", "-")
@@ -204,7 +205,7 @@ async def test_command_reports_the_jobs_that_it_cannot_show(pki, tmp_path, comma
         assert (first.endswith("payload tea"), second.endswith("payload tea")) == (True, True)
         assert "not shown: this node cannot read job" in private
         assert finished.endswith("not shown: it has finished meanwhile")
-        assert (code, "secret" in output, "cannot read 1 " in errors) == (1, False, True)
+        assert (code, "secret" in output, "cannot be read: 1;" in errors) == (1, False, True)
 
 
 @pytest.mark.parametrize("instance", [None, "auto"])
