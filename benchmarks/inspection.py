@@ -62,13 +62,19 @@ class Stalls:
     pattern: str
     longest_s: float = 0.0
     _gc_s: float = 0.0
-    _gc_started_at: float = 0.0
+    _gc_started_at: float | None = None
 
     def on_collection(self, phase: str, _info: object) -> None:
         if phase == "start":
             self._gc_started_at = time.monotonic()
-        else:
-            self._gc_s += time.monotonic() - self._gc_started_at
+        elif (started_at := self._gc_started_at) is not None:
+            self._gc_s += time.monotonic() - started_at
+            self._gc_started_at = None
+
+    def _total_gc_s(self) -> float:
+        """The store's thread collects too, and the loop can resume before its callback has run."""
+        started_at = self._gc_started_at
+        return self._gc_s + (0.0 if started_at is None else time.monotonic() - started_at)
 
     async def measure(self, name: str, operation: Awaitable[_T]) -> _T:
         task = asyncio.ensure_future(operation)
@@ -77,10 +83,10 @@ class Stalls:
         with_gc_s = 0.0
         while not task.done():
             due_at = time.monotonic() + TICK_S
-            self._gc_s = 0.0
+            gc_before_s = self._total_gc_s()
             await asyncio.sleep(TICK_S)
             late_s = time.monotonic() - due_at
-            stall_s = max(stall_s, late_s - self._gc_s)
+            stall_s = max(stall_s, late_s - (self._total_gc_s() - gc_before_s))
             with_gc_s = max(with_gc_s, late_s)
         elapsed_s = time.monotonic() - started_at
         stalls = f"{1000 * stall_s:5.0f} ms {1000 * with_gc_s:6.0f} ms"
