@@ -29,8 +29,9 @@ from plumtree_quic.store.contract import StoredBundle
 BATCH_MESSAGES = 256
 BATCH_BYTES = 1 << 20
 MAX_READ_BYTES = 64 << 20
-# Scattered IDs take 10 to 20 µs each, so the event loop runs after this many.
-SLICE_IDS = 500
+# The event loop runs after this many jobs. Canceling one takes up to 20 µs, and a task that a timer
+# wakes can wait for three slices.
+SLICE_IDS = 200
 # Leaves room for the rest of the line, which `JsonLines` truncates at 1,000 characters.
 LOGGED_ID_CHARACTERS = 600
 POLL_INTERVAL_S = 0.05
