@@ -1,6 +1,6 @@
 """How long listing, reading and canceling jobs blocks a keeper's event loop.
 
-    python -m benchmarks.inspection --jobs 100000    about five minutes
+    python -m benchmarks.inspection --jobs 100000    about three minutes
 
 A publisher with an SQLite store keeps jobs of 100 B for a declared group. One replica, in another
 process, has them in its backlog and finishes none. The patterns are those of benchmarks.outbox:
