@@ -56,6 +56,7 @@ async def test_metrics_follow_messages_from_pending_to_expired():
             ("kept_group_pending", "g"): 0,
             ("kept_group_retention_used_ratio", "g"): 0,
             ("kept_group_failed", "g"): 0,
+            ("kept_group_canceled_total", "g"): 0,
             ("kept_group_oldest_seconds", "g"): 0,
             ("kept_group_declared", "g"): 0,
             ("kept_group_has_publishers", "g"): 0,
