@@ -62,6 +62,22 @@ async def test_publisher_names_a_member_at_half_speed_until_it_is_dealt_with(siz
             assert "keeps waiting" not in str(publisher.health())
 
 
+@pytest.mark.parametrize("speed", [0.15, 0.5])
+@virtual
+async def test_with_a_zone_a_slow_member_costs_one_stall_and_reports_what_it_misses(speed):
+    async with cluster(4, config=PlumtreeConfig(zone="main", message_cache_ttl=20)) as net:
+        publisher, _, fast, slow = net
+        async with fast.subscribe() as at_fast, slow.subscribe() as at_slow:
+            async with publishing(publisher):
+                await asyncio.sleep(3)
+                with limit_downlink(slow.id.name, speed * BYTES_PER_S):
+                    await asyncio.sleep(70)
+                await asyncio.sleep(5)
+            await asyncio.sleep(45)
+            assert 5 <= waited_s(publisher) < 8
+            assert slow.stats()["tree_ids_missed"] >= at_fast.pending - at_slow.pending > 0
+
+
 @pytest.mark.parametrize("speeds", [[1], [1, 1], [1, 1.05, 1.1]], ids=str)
 @virtual
 async def test_bulk_publisher_among_equally_fast_members_stays_healthy(speeds):
