@@ -186,9 +186,9 @@ counters](#loss-counters). |
 | `subscriber.retry`, `subscriber.dead_letter`, `payload.invalid`, `group.foreign`, \
 `group.split`, `group.key_mismatch`, `group.suspect`, `group.poison`, `group.given_back`, \
 `group.deserted`, `group.unserved`, `group.unkept`, `group.forgotten`, `group.failed`, \
-`group.canceled` | See [Queue groups](groups.md). |
+`group.canceled` | See [Queue groups](groups.md) and [Keepers](keepers.md). |
 | `group.uncopied` | A keeper became ready without all jobs of the others. See \
-[Replacing or removing a keeper](groups.md#replacing-or-removing-a-keeper). |
+[Replacing a keeper](keepers.md#replacing-a-keeper). |
 | `group.left_to_publisher`, `group.results_unsaved`, `outbox.ignored` | Jobs may be waiting in \
 the store of a publisher that is down, or will run again. See \
 [Troubleshooting](troubleshooting.md#stopped-publishers). |

@@ -31,7 +31,7 @@ class JobInfo:
 @unpickle_with_defaults
 @attrs.frozen
 class FailedMessage(JobInfo):
-    """A job that stays with its publisher or named keepers until it is retried or discarded.
+    """A job that stays with its publisher or keepers until it is retried or discarded.
 
     Example::
 

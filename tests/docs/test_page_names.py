@@ -32,6 +32,8 @@ OPERATOR_PAGES = (
     "securing.md",
     "production.md",
     "groups.md",
+    "keepers.md",
+    "publisher-queues.md",
     "delivery.md",
 )
 CODE = re.compile(r"`([^`\n]+)`")

@@ -13,7 +13,7 @@ INDENTED = re.compile(r"(?<=\n\n)(?:    |\t)\S.*")
 SLOW_PAGES = {
     "api.md", "certificates.md", "deployment.md", "embedding.md", "quickstart.md",
     "service.md", "sizing.md", "testing.md", "upgrading.md", "workers.md", "maps.md", "clients.md",
-    "securing.md", "benchmarking.md", "payloads.md", "groups.md", "migrating.md", "wire.md",
+    "securing.md", "benchmarking.md", "payloads.md", "keepers.md", "migrating.md", "wire.md",
     "authorization.md", "tracing.md",
 }  # fmt: skip
 
@@ -22,8 +22,8 @@ def pages_to_run():
     for page in PAGES:
         if page.name == "service.md" and shutil.which("prometheus"):
             continue  # test_service_page.py runs the whole page
-        if page.name == "production.md":
-            continue  # test_production_page.py gives it consecutive ports
+        if page.name in ("production.md", "publisher-queues.md"):
+            continue  # their own tests give them consecutive ports
         marks = [pytest.mark.slow] if page.name in SLOW_PAGES else []
         yield pytest.param(page, marks=marks, id=page_id(page))
 

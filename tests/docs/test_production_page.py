@@ -1,12 +1,11 @@
-"""Runs docs/production.md, and then checks its scrape targets and alerts in Prometheus."""
+"""Runs docs/production.md, and then checks its API's answers, its checklist and its alerts."""
 
 import asyncio
-import contextlib
 import json
 import shutil
-import socket
+import sqlite3
 import subprocess
-from random import SystemRandom
+from contextlib import closing
 
 import pytest
 import yaml
@@ -14,93 +13,94 @@ import yaml
 from tests.rigs.marks import needs_prometheus
 from tests.rigs.pages import ROOT, Block, PageRunner, blocks
 from tests.rigs.prometheus import prometheus
-from tests.rigs.waiting import SPARE_HOST, WAIT_S
+from tests.rigs.relay import consecutive_ports
+from tests.rigs.waiting import SPARE_HOST
 
-PAGE = blocks(ROOT / "docs" / "production.md")
+PAGE = ROOT / "docs" / "production.md"
 ALERTS = ROOT / "deploy" / "monitoring" / "alerts.yaml"
-PORTS = ("7946", "7947", "7948", "9464", "9465", "9466", "7970", "7971", "9490", "9491")
-KEY_WARNING = "no reader has fetched the key"
+PORTS = (
+    *("7946", "7947", "7948", "9464", "9465", "9466"),
+    *("7970", "7971", "9490", "9491"),
+    *("7981", "7982", "7983", "9481", "9482", "9483"),
+)
 # These checks depend on the machine, and not on the recipe.
 HOST_CHECKS = {"clock", "open files", "receive buffer", "send buffer"}
 # Without a state, this also matches an alert that is still pending.
-MISSING = 'ALERTS{alertname="PlumtreePublisherMissing"}'
+TOO_FEW = 'ALERTS{alertname="TooFewKeepers"}'
+SETTINGS = {"api": ["api"], "billing": ["billing"], "keeper-1": ["keeper", "keeper-1"]}
 
 
-def consecutive_ports(count):
-    """Return free ports below the range that the kernel assigns to other tests."""
-    while True:
-        first = SystemRandom().randrange(20_000, 30_000)
-        ports = range(first, first + count)
-        with contextlib.suppress(OSError):
-            for port in ports:
-                for kind in (socket.SOCK_DGRAM, socket.SOCK_STREAM):
-                    with socket.socket(socket.AF_INET, kind) as probe:
-                        probe.bind((SPARE_HOST, port))
-            return ports
+def stop(runner, *names):
+    for name in names:
+        runner.run(Block("text", "", f"Ctrl-C in {name}", 0))
+
+
+def charge_until(runner, order, answer):
+    """Repeat a request until its body and status are `answer`."""
+    request = f"curl -s -w ' %{{http_code}}' -X POST 127.0.0.1:8000/charges/{order}"
+    runner.shell(f"until {request} | grep -qF '{answer}'; do sleep 0.3; done")
 
 
 def check_against_checklist(runner, folder):
-    checklist = (
-        (ROOT / "docs" / "production.md").read_text().partition("## Production checklist")[2]
-    )
-    for service in ("api", "billing"):
-        command = f"set -a; . ./common.env; . ./{service}.env; plumtree-quic config check --json"
-        runner.run(Block("bash", f"{command} > check.json", "", 0))
+    """With all seeds running, `config check --strict` must pass."""
+    for service, files in SETTINGS.items():
+        source = "".join(f". ./{name}.env; " for name in ("common", *files))
+        runner.shell(f"set -a; {source} plumtree-quic config check --json > check.json")
         findings = json.loads((folder / "check.json").read_text())["findings"]
-        warnings = {each["check"] for each in findings if each["verdict"] != "pass"} - HOST_CHECKS
-        assert "seed" in warnings
-        assert [name for name in warnings if f"`{name}` warning" not in checklist] == []
+        warnings = [each for each in findings if each["verdict"] != "pass"]
+        assert [each for each in warnings if each["check"] not in HOST_CHECKS] == []
         assert (folder / "state" / service / "security.log").exists()
 
 
-async def check_monitoring(runner, folder, spare_port):
+def check_unknown_outcome(runner, folder):
+    """Keepers refuse the jobs of a worker that does not name them, and it bills these anyway."""
+    stop(runner, "billing-2", "billing")
+    program = (folder / "billing.py").read_text()
+    (folder / "careless.py").write_text(program.replace('keepers="/node/keeper",', ""))
+    start = "set -a; . ./common.env; . ./billing.env; python {}.py"
+    runner.start("billing", start.format("careless"))
+    charge_until(runner, "order-3", '"outcome unknown"} 504')
+    runner.run(Block("text", "billed order-3", "shown by billing", 0))
+
+    stop(runner, "billing")
+    runner.start("billing", start.format("billing"))
+    charge_until(runner, "order-3", '"accepted" 200')
+    runner.run(Block("text", "already billed order-3", "shown by billing", 0))
+
+
+async def check_monitoring(runner, folder):
     (job,) = yaml.safe_load((folder / "prometheus.yaml").read_text())["scrape_configs"]
     targets = [target for config in job["static_configs"] for target in config["targets"]]
+    own_rules = (folder / "billing-alerts.yaml").read_text().replace(job["job_name"], "plumtree")
+    groups = yaml.safe_load(ALERTS.read_text())["groups"] + yaml.safe_load(own_rules)["groups"]
+    rules = folder / "all-alerts.yaml"
+    rules.write_text(yaml.safe_dump({"groups": groups}))
 
-    def shell(command):
-        runner.run(Block("bash", command, "", 0))
+    async with prometheus(folder, targets, rules=rules) as server:
+        await server.until("count(plumtree_health_status) == 7")
+        await server.until(f'up{{instance="{targets[2]}"}} == 1')  # the reload used the spare port
+        await server.until(f"max(plumtree_kept_group_pending) == 0 unless on () {TOO_FEW}")
+        check_unknown_outcome(runner, folder)
 
-    async with prometheus(folder, targets, rules=ALERTS) as server:
-
-        async def until(expression):
-            async with asyncio.timeout(WAIT_S):
-                while not await server.query(expression):
-                    await asyncio.sleep(0.3)
-
-        await until("count(plumtree_health_status) == 4 and sum(plumtree_kept_group_pending) == 0")
-        await until(f'up{{instance="{targets[2]}"}} == 1')  # the reload has used the spare port
-        runner.run(Block("text", "", "Ctrl-C in billing-2", 0))
-        runner.run(Block("text", "billed", "Ctrl-C in billing", 0))
-        shell(f"plumtree-quic publish --state-dir state/api/{spare_port} --topic charges order-2")
-        await until('sum(plumtree:waiting_jobs{outbox!=""}) == 1')
-        assert not await server.query(MISSING)
-
-        shell("kill $(cat api.pid)")
-        await until(f"{MISSING} and on () sum(up) == 0")
-
-        # This node has another target and the top-level directory, so it must adopt the charge.
-        runner.start(
-            "api",
-            "set -a; . ./common.env; . ./api.env; PLUMTREE_SHUTDOWN_TIMEOUT=1s "
-            f"plumtree-quic node --http-probes {targets[3]}",
-        )
-        # Because billing stopped first, the charge that it finished is not pending again.
-        adopted = f'plumtree:waiting_jobs{{instance="{targets[3]}"}} == 1'
-        await until(f"{adopted} unless on () {MISSING}")
+        stop(runner, "keeper-3", "keeper-2")
+        await server.until(TOO_FEW)
+        charge_until(runner, "order-4", '"not sent"} 503')
         assert await server.rule_problems() == []
 
 
 @pytest.mark.slow
 @needs_prometheus
-def test_recipe_survives_a_reload_and_alerts_on_stranded_charges(tmp_path, monkeypatch):
+def test_recipe_survives_a_lost_disk_and_bills_each_order_once(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    ports = dict(zip(PORTS, consecutive_ports(len(PORTS)), strict=True))
+    ports = dict(zip(PORTS, consecutive_ports(SPARE_HOST, len(PORTS)), strict=True))
     with PageRunner(tmp_path, ports) as runner:
-        for block in PAGE:
+        for block in blocks(PAGE):
             runner.run(block)
-        assert f"`{KEY_WARNING}`" in (ROOT / "docs" / "production.md").read_text()
-        runner.run(Block("text", KEY_WARNING, "shown by api", 0))
+        runner.run(Block("text", "billed order-2", "shown by billing", 0))
         shutil.copy(ALERTS, tmp_path)
         subprocess.run(["promtool", "check", "config", "prometheus.yaml"], check=True)
-        asyncio.run(check_monitoring(runner, tmp_path, ports["7948"]))
         check_against_checklist(runner, tmp_path)
+        asyncio.run(check_monitoring(runner, tmp_path))
+    with closing(sqlite3.connect(tmp_path / "billing.db")) as database:
+        orders = [order for (order,) in database.execute("SELECT * FROM charges ORDER BY 1")]
+    assert orders == ["order-1", "order-2", "order-3"]

@@ -231,6 +231,10 @@ class PageRunner:
         else:
             getattr(self, f"_run_{block.language}")(text, fails=block.mark == "fails")
 
+    def shell(self, script):
+        """Run commands that are not on the page, and return their output."""
+        return self._run_script(self._with_free_ports(script), fails=False)
+
     def start(self, name, command, expected=""):
         """Start a command in the terminal `name`, and wait for its first output."""
         if name in self._terminals:

@@ -26,6 +26,12 @@ class Server:
         assert response.status == 200, (expression, response.body)
         return response.json()["data"]["result"]
 
+    async def until(self, expression):
+        """Wait until the expression has a result."""
+        async with asyncio.timeout(WAIT_S):
+            while not await self.query(expression):
+                await asyncio.sleep(0.3)
+
     async def rule_problems(self):
         """Describe the rules whose last evaluation did not succeed."""
         groups = (await self.get("/api/v1/rules")).json()["data"]["groups"]

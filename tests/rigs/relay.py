@@ -52,6 +52,19 @@ def free_port(host, kind=socket.SOCK_DGRAM):
         return probe.getsockname()[1]
 
 
+def consecutive_ports(host, count):
+    """Return free ports below the range that the kernel assigns to other tests."""
+    while True:
+        first = random.SystemRandom().randrange(20_000, 30_000)
+        ports = range(first, first + count)
+        with contextlib.suppress(OSError):
+            for port in ports:
+                for kind in (socket.SOCK_DGRAM, socket.SOCK_STREAM):
+                    with socket.socket(socket.AF_INET, kind) as probe:
+                        probe.bind((host, port))
+            return ports
+
+
 class Relay:
     """A relay on the running event loop. It keeps `counts`, and closes after `lifetime_s`."""
 
