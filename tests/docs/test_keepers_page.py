@@ -124,7 +124,7 @@ def test_loop_retries_five_times_after_an_hour_but_not_after_a_revocation(tmp_pa
         reviewed = policy_digest(runner)
         runner.shell("plumtree-quic certs revoke web --out pki")
         until(lambda: policy_digest(runner) != reviewed)
-        with pytest.raises(SystemExit, match="Check the failed jobs"):
+        with pytest.raises(SystemExit, match="forged jobs"):
             run_loop(client, reviewed, [3601])
         assert retries_so_far(client) == 0
 

@@ -9,9 +9,13 @@ from contextlib import closing
 
 import pytest
 import yaml
+from fastapi import HTTPException
 
+from plumtree_quic import MemoryStore, Node
+from plumtree_quic.testing import cluster
 from tests.rigs.marks import needs_prometheus
 from tests.rigs.pages import ROOT, Block, PageRunner, blocks
+from tests.rigs.private import virtual
 from tests.rigs.prometheus import prometheus
 from tests.rigs.relay import consecutive_ports
 from tests.rigs.waiting import SPARE_HOST
@@ -35,12 +39,6 @@ def stop(runner, *names):
         runner.run(Block("text", "", f"Ctrl-C in {name}", 0))
 
 
-def charge_until(runner, order, answer):
-    """Repeat a request until its body and status are `answer`."""
-    request = f"curl -s -w ' %{{http_code}}' -X POST 127.0.0.1:8000/charges/{order}"
-    runner.shell(f"until {request} | grep -qF '{answer}'; do sleep 0.3; done")
-
-
 def check_against_checklist(runner, folder):
     """With all seeds running, `config check --strict` must pass."""
     for service, files in SETTINGS.items():
@@ -50,22 +48,6 @@ def check_against_checklist(runner, folder):
         warnings = [each for each in findings if each["verdict"] != "pass"]
         assert [each for each in warnings if each["check"] not in HOST_CHECKS] == []
         assert (folder / "state" / service / "security.log").exists()
-
-
-def check_unknown_outcome(runner, folder):
-    """Keepers refuse the jobs of a worker that does not name them, and it bills these anyway."""
-    stop(runner, "billing-2", "billing")
-    program = (folder / "billing.py").read_text()
-    (folder / "careless.py").write_text(program.replace('keepers="/node/keeper",', ""))
-    start = "set -a; . ./common.env; . ./billing.env; python {}.py"
-    runner.start("billing", start.format("careless"))
-    charge_until(runner, "order-3", '"outcome unknown"} 504')
-    runner.run(Block("text", "billed order-3", "shown by billing", 0))
-
-    stop(runner, "billing")
-    runner.start("billing", start.format("billing"))
-    charge_until(runner, "order-3", '"accepted" 200')
-    runner.run(Block("text", "already billed order-3", "shown by billing", 0))
 
 
 async def check_monitoring(runner, folder):
@@ -80,11 +62,11 @@ async def check_monitoring(runner, folder):
         await server.until("count(plumtree_health_status) == 7")
         await server.until(f'up{{instance="{targets[2]}"}} == 1')  # the reload used the spare port
         await server.until(f"max(plumtree_kept_group_pending) == 0 unless on () {TOO_FEW}")
-        check_unknown_outcome(runner, folder)
 
         stop(runner, "keeper-3", "keeper-2")
         await server.until(TOO_FEW)
-        charge_until(runner, "order-4", '"not sent"} 503')
+        answer = runner.shell("curl -s -w ' %{http_code}' -X POST 127.0.0.1:8000/charges/order-3")
+        assert answer == '{"detail":"not sent"} 503'
         assert await server.rule_problems() == []
 
 
@@ -103,4 +85,48 @@ def test_recipe_survives_a_lost_disk_and_bills_each_order_once(tmp_path, monkeyp
         asyncio.run(check_monitoring(runner, tmp_path))
     with closing(sqlite3.connect(tmp_path / "billing.db")) as database:
         orders = [order for (order,) in database.execute("SELECT * FROM charges ORDER BY 1")]
-    assert orders == ["order-1", "order-2", "order-3"]
+    assert orders == ["order-1", "order-2"]
+
+
+@virtual
+async def test_api_tells_not_sent_from_outcome_unknown(monkeypatch):
+    (program,) = [block.text for block in blocks(PAGE) if block.text.startswith("# api.py")]
+    async with cluster(0) as net:
+        keepers = [net.node(f"keeper#{n}", store=MemoryStore(messages_max=1)) for n in (1, 2, 3)]
+        for keeper in keepers:
+            keeper.keep_for(
+                "billing", topics="charges", replicas="/node/billing", publishers="/node/api"
+            )
+            await keeper.start()
+        node = net.node("api")
+        await node.start()
+        monkeypatch.setattr(Node, "from_env", lambda join: node)
+        api = {}
+        exec(program, api)
+        published = node.subscribe("charges", own=True)
+
+        async def charge():
+            """Return the answer, and how many charges the request has published."""
+            before = published.pending
+            try:
+                answer = await api["charge"]("order")
+            except HTTPException as error:
+                answer = (error.status_code, error.detail)
+            await asyncio.sleep(1)
+            return answer, published.pending - before
+
+        await net.converged()
+        assert await charge() == ("accepted", 1)
+        # The keepers are full, which the API finds out again after each pause.
+        for _ in range(2):
+            assert await charge() == ((504, "outcome unknown"), 1)
+            assert await charge() == ((503, "not sent"), 0)
+            await asyncio.sleep(api["PAUSE_S"])
+
+        await keepers[0].cancel_pending("billing")
+        net.crash(keepers[2])
+        await asyncio.sleep(10)
+        assert await charge() == ("accepted", 1)
+        net.crash(keepers[1])
+        await asyncio.sleep(10)
+        assert await charge() == ((503, "not sent"), 0)
