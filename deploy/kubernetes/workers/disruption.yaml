@@ -1,5 +1,5 @@
 # The workers have their own budget, so that a worker that is fetching its backlog does not block
-# the eviction of a keeper.
+# the eviction of a publisher.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

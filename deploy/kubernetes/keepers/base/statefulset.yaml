@@ -1,5 +1,5 @@
-# Named keepers, which confirm jobs for publishers without a store. They have their own name label,
-# so that the selectors of the StatefulSet "plumtree", its Service and its budget do not match them.
+# Keepers, which confirm jobs for publishers without a store. They have their own name label, so
+# that the selectors of the StatefulSet "plumtree", its Service and its budget do not match them.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

@@ -1,10 +1,11 @@
-# Makes each pod the keeper of its own charges. The named keepers are in ../keepers.
+# Makes each pod a publisher that holds its own charges on its disk. The keepers are in ../keepers.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: plumtree
 spec:
-  # Keeps the workers, which also have the name label, out of this selector.
+  # Keeps the workers, which also have the name label, out of this selector. These pods are
+  # publishers despite the label's value, which stays because a selector cannot be changed.
   selector:
     matchLabels:
       app.kubernetes.io/component: keeper
