@@ -56,7 +56,7 @@ def test_every_image_tag_is_the_current_version():
 
 def test_image_user_matches_the_pods_security_context():
     (user,) = values("USER")
-    for variant in ("autoscaling", "cert-manager", "benchmark"):
+    for variant in ("autoscaling", "cert-manager", "confirmed", "benchmark"):
         for each in build(DEPLOY / "kubernetes" / variant):
             if each["kind"] in ("StatefulSet", "Deployment", "Job"):
                 context = each["spec"]["template"]["spec"]["securityContext"]

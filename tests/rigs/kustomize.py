@@ -43,7 +43,10 @@ def build(directory):
     for patch in kustomization.get("patches", []):
         for change in documents(directory / patch["path"]):
             (target,) = [each for each in objects if identity(each) == identity(change)]
-            merge(target, change)
+            if change.get("$patch") == "delete":
+                objects.remove(target)
+            else:
+                merge(target, change)
     return objects
 
 

@@ -1,0 +1,21 @@
+# Confirmed jobs: a web tier and workers without storage, and three keepers that confirm each job.
+# Requires cert-manager and csi-driver 0.11 or newer.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+resources:
+  # For the issuer, the headless Service and the NetworkPolicy.
+  - ../cert-manager
+  - ../keepers/cert-manager
+  - web.yaml
+  - billing.yaml
+  - service.yaml
+  - disruption.yaml
+patches:
+  - path: keepers.yaml
+  - path: remove-statefulset.yaml
+  - path: remove-budget.yaml
+configMapGenerator:
+  - name: web
+    files: [web.py]
+  - name: billing
+    files: [billing.py]
