@@ -23,16 +23,21 @@ from plumtree_quic.config import Settings
 from plumtree_quic.config.keep_for import parse_keep_for
 from plumtree_quic.ids import NodeId
 from tests.rigs.kustomize import build, documents, identity
+from tests.rigs.pods import environment
 
 DIRECTORY = Path(__file__).parents[2] / "deploy" / "kubernetes"
 NODE_VARIANTS = ("autoscaling", "cert-manager", "secrets", "spire", "workers")
-# Each of these adds named keepers to the variant of the same name.
+# Each of these adds keepers to the variant of the same name.
 KEEPERS = ("keepers/cert-manager", "keepers/secrets", "keepers/spire")
 VARIANTS = (*NODE_VARIANTS, *KEEPERS, "benchmark")
 # The "workers" variant has a second workload, which `objects_of` returns under this name.
 BILLING = "workers/billing"
+# The same for each workload of the "confirmed" variant.
+CONFIRMED_DEPLOYMENTS = ("confirmed/web", "confirmed/billing")
+CONFIRMED = (*CONFIRMED_DEPLOYMENTS, "confirmed/keeper")
 # Every workload but the benchmark, which runs to completion and is never probed or restarted.
-SERVICES = (*NODE_VARIANTS, *KEEPERS, BILLING)
+SERVICES = (*NODE_VARIANTS, *KEEPERS, BILLING, *CONFIRMED)
+WORKLOAD_KINDS = ("StatefulSet", "Deployment", "Job")
 
 # From the reference documentation of cert-manager (v1) and its csi-driver.
 CERT_MANAGER_FIELDS = {
@@ -56,6 +61,13 @@ CSI_ATTRIBUTES = {
 
 def objects_of(variant):
     """Return a variant's objects, with only one of its workloads."""
+    if variant in CONFIRMED:
+        name = variant.removeprefix("confirmed/")
+        return [
+            each
+            for each in build(DIRECTORY / "confirmed")
+            if each["kind"] not in WORKLOAD_KINDS or each["metadata"]["name"] == name
+        ]
     omitted = {"workers": "Deployment", BILLING: "StatefulSet"}.get(variant)
     if omitted is None:
         return build(DIRECTORY / variant)
@@ -70,8 +82,7 @@ def one(objects, kind):
 
 
 def workload(objects):
-    kinds = ("StatefulSet", "Deployment", "Job")
-    (found,) = [each for each in objects if each["kind"] in kinds]
+    (found,) = [each for each in objects if each["kind"] in WORKLOAD_KINDS]
     return found
 
 
@@ -85,20 +96,7 @@ def node_container(objects):
     return found
 
 
-def environment(container, name="plumtree-0", address="10.1.2.3"):
-    """Return the container's environment, including the values that the kubelet fills in."""
-    filled = {"status.podIP": address, "metadata.name": name, "metadata.namespace": "messages"}
-    env = {}
-    for each in container.get("env", ()):
-        if "value" in each:
-            # A value can refer only to the variables before it.
-            env[each["name"]] = re.sub(r"\$\((\w+)\)", lambda found: env[found[1]], each["value"])
-        else:
-            env[each["name"]] = filled[each["valueFrom"]["fieldRef"]["fieldPath"]]
-    return env
-
-
-@pytest.mark.parametrize("variant", VARIANTS)
+@pytest.mark.parametrize("variant", [*VARIANTS, "confirmed"])
 def test_every_object_matches_its_schema(variant):
     for each in build(DIRECTORY / variant):
         if each["kind"] in CERT_MANAGER_FIELDS:
@@ -156,9 +154,9 @@ def test_kubelet_probes_match_the_nodes_probe_endpoints(variant):
 def test_every_workload_is_checked():
     directories = {each.parent for each in DIRECTORY.rglob("kustomization.yaml")}
     bases = ("base", "common", "keepers/base")
-    assert directories == {DIRECTORY / each for each in (*VARIANTS, *bases)}
+    assert directories == {DIRECTORY / each for each in (*VARIANTS, "confirmed", *bases)}
     checked = [workload(objects_of(variant)) for variant in (*SERVICES, "benchmark")]
-    for variant in VARIANTS:
+    for variant in (*VARIANTS, "confirmed"):
         for each in build(DIRECTORY / variant):
             assert each in checked or "template" not in each.get("spec", {})
 
@@ -244,7 +242,7 @@ def test_policies_select_the_pods_and_allow_their_traffic(variant):
     )
 
 
-@pytest.mark.parametrize("variant", [*VARIANTS, BILLING])
+@pytest.mark.parametrize("variant", [*SERVICES, "benchmark"])
 def test_containers_run_with_least_privilege(variant):
     spec = pod(objects_of(variant))
     assert spec["automountServiceAccountToken"] is False
@@ -438,20 +436,22 @@ def test_shared_certificate_uses_instances_and_can_be_renewed():
         assert env[f"PLUMTREE_{name}"] == f"{mount['mountPath']}/{file}"
 
 
-# --- a durable group ----------------------------------------------------------------------------
+# --- jobs on the publishers' disks --------------------------------------------------------------
 
 
-def test_workers_have_no_state_and_share_the_keepers_settings():
-    keepers, workers = objects_of("workers"), objects_of(BILLING)
+def test_workers_have_no_state_and_share_the_publishers_settings():
+    publishers, workers = objects_of("workers"), objects_of(BILLING)
     assert [set(each) - {"name"} for each in pod(workers)["volumes"]] == [{"configMap"}, {"csi"}]
-    of_keepers, of_workers = (environment(node_container(each)) for each in (keepers, workers))
+    of_publishers, of_workers = (
+        environment(node_container(each)) for each in (publishers, workers)
+    )
     assert Settings.read(of_workers).node.state_dir is None
     assert of_workers.pop("PLUMTREE_INSTANCE") == "auto"
-    # Workers must be able to join when only the named keepers are left.
-    assert of_workers.pop("PLUMTREE_SEEDS") == of_keepers["PLUMTREE_SEEDS"] + ",keeper:7946"
-    assert of_workers.items() <= of_keepers.items()
+    # Workers must be able to join when only the keepers are left.
+    assert of_workers.pop("PLUMTREE_SEEDS") == of_publishers["PLUMTREE_SEEDS"] + ",keeper:7946"
+    assert of_workers.items() <= of_publishers.items()
     certificates = []
-    for objects in (keepers, workers):
+    for objects in (publishers, workers):
         (volume,) = [each["csi"] for each in pod(objects)["volumes"] if "csi" in each]
         del volume["volumeAttributes"]["csi.cert-manager.io/uri-sans"]
         certificates.append(volume)
@@ -459,16 +459,16 @@ def test_workers_have_no_state_and_share_the_keepers_settings():
 
 
 def test_network_policy_selects_both_workloads_and_each_selects_only_its_own_pods():
-    keepers, workers = (workload(objects_of(each))["spec"] for each in ("workers", BILLING))
+    publishers, workers = (workload(objects_of(each))["spec"] for each in ("workers", BILLING))
     network = one(objects_of("workers"), "NetworkPolicy")["spec"]
-    for own, other in ((keepers, workers), (workers, keepers)):
+    for own, other in ((publishers, workers), (workers, publishers)):
         labels = own["template"]["metadata"]["labels"].items()
         assert network["podSelector"]["matchLabels"].items() <= labels
         assert own["selector"]["matchLabels"].items() <= labels
         assert not other["selector"]["matchLabels"].items() <= labels
 
 
-@pytest.mark.parametrize("variant", [*NODE_VARIANTS, *KEEPERS])
+@pytest.mark.parametrize("variant", [*NODE_VARIANTS, *KEEPERS, "confirmed/keeper"])
 def test_state_volume_has_room_for_a_full_store_and_outbox(variant):
     objects = objects_of(variant)
     storage = Settings.read(environment(node_container(objects))).config.storage
@@ -482,7 +482,7 @@ def test_state_volume_has_room_for_a_full_store_and_outbox(variant):
     assert int(size.removesuffix("Gi")) << 30 > needed
 
 
-# --- named keepers ------------------------------------------------------------------------------
+# --- keepers ------------------------------------------------------------------------------------
 
 
 def selects(selector, labels):
@@ -596,6 +596,85 @@ def test_keepers_share_one_secret_that_can_be_renewed():
     assert certificate["spec"] == other["spec"] | {"secretName": name, "uris": uris}
     mount = {"name": "identity", "mountPath": "/identity", "readOnly": True}
     assert mount in node_container(objects)["volumeMounts"]
+
+
+# --- confirmed jobs -----------------------------------------------------------------------------
+
+
+def confirmed(kind):
+    """Return the specifications of the "confirmed" variant's objects of one kind, by name."""
+    objects = build(DIRECTORY / "confirmed")
+    return {each["metadata"]["name"]: each["spec"] for each in objects if each["kind"] == kind}
+
+
+def confirmed_workloads(selector):
+    return {each for each in CONFIRMED if selects(selector, pod_labels(each))}
+
+
+def test_confirmed_variant_changes_only_the_keepers_update_strategy():
+    expected = workload(objects_of("keepers/cert-manager"))["spec"]
+    assert "updateStrategy" not in expected
+    expected["updateStrategy"] = {"type": "OnDelete"}
+    assert confirmed("StatefulSet") == {"keeper": expected}
+
+
+def test_confirmed_variants_selectors_match_only_their_own_workloads():
+    for kind in ("StatefulSet", "Deployment", "PodDisruptionBudget"):
+        for name, spec in confirmed(kind).items():
+            assert confirmed_workloads(spec["selector"]) == {f"confirmed/{name}"}
+    for variant in CONFIRMED:
+        ((term,),) = pod(objects_of(variant))["affinity"]["podAntiAffinity"].values()
+        assert confirmed_workloads(term["podAffinityTerm"]["labelSelector"]) == {variant}
+    assert {
+        name: confirmed_workloads({"matchLabels": spec["selector"]})
+        for name, spec in confirmed("Service").items()
+    } == {
+        "web": {"confirmed/web"},
+        "keeper": {"confirmed/keeper"},
+        "plumtree": set(CONFIRMED_DEPLOYMENTS),
+    }
+
+
+def test_api_has_a_service_and_is_the_only_port_that_the_network_policies_block():
+    ports = {each["name"]: each for each in node_container(objects_of("confirmed/web"))["ports"]}
+    (service_port,) = confirmed("Service")["web"]["ports"]
+    assert ports.pop(service_port["targetPort"])["containerPort"] == service_port["port"]
+    policies = confirmed("NetworkPolicy")
+    assert confirmed_workloads(policies["keeper"]["podSelector"]) == set(CONFIRMED)
+    opened = {
+        (port["port"], port["protocol"])
+        for policy in policies.values()
+        for rule in policy["ingress"]
+        for port in rule["ports"]
+    }
+    assert opened == {(each["containerPort"], each["protocol"]) for each in ports.values()}
+
+
+@pytest.mark.parametrize("variant", CONFIRMED_DEPLOYMENTS)
+def test_confirmed_deployments_have_no_state_and_time_to_shut_down(variant):
+    objects = objects_of(variant)
+    container = node_container(objects)
+    env = environment(container)
+    settings = Settings.read(env)
+    assert settings.node.state_dir is None
+    assert env["PLUMTREE_SEEDS"] == "keeper:7946"
+    assert env["PLUMTREE_INSTANCE"] == "auto"
+    needed_s = settings.config.shutdown_timeout
+    if "lifecycle" in container:
+        _, delay_s = container["lifecycle"]["preStop"]["exec"]["command"]
+        needed_s += int(delay_s)
+    assert pod(objects)["terminationGracePeriodSeconds"] > needed_s
+
+
+@pytest.mark.parametrize("variant", CONFIRMED_DEPLOYMENTS)
+def test_confirmed_deployments_get_certificates_like_the_keepers(variant):
+    own, keepers = (
+        pod(objects_of(each))["volumes"][-1]["csi"] for each in (variant, "confirmed/keeper")
+    )
+    name = variant.removeprefix("confirmed/")
+    uri = f"spiffe://cluster.local/${{POD_NAMESPACE}}/node/{name}"
+    keepers["volumeAttributes"]["csi.cert-manager.io/uri-sans"] = uri
+    assert own == keepers
 
 
 # --- the benchmark ------------------------------------------------------------------------------

@@ -36,7 +36,8 @@ async def test_five_pods_start_at_once_and_converge_when_dns_appears(cluster):
     await until(lambda: all_joined(pods))
     for each in pods:
         await each.wait_ready()
-    requested = cluster.container["resources"]["requests"]["memory"]
+    (container,) = cluster.specs["plumtree"]["containers"]
+    requested = container["resources"]["requests"]["memory"]
     assert requested.endswith("Mi")
     assert max(each.peak_memory() for each in pods) < int(requested[:-2]) << 20
     # A rolling update stops the last pod first. The others must see it leave, not fail.

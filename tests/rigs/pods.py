@@ -8,6 +8,8 @@ import asyncio
 import contextlib
 import json
 import os
+import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -23,6 +25,20 @@ from tests.rigs.waiting import WAIT_S
 KUBERNETES = Path(__file__).parents[2] / "deploy" / "kubernetes"
 # All pods use the same ports, so concurrent test runs need separate subnets.
 NETWORK = f"127.{64 + os.getpid() % 64}.{os.getpid() // 64 % 256}"
+NAMESPACE = "messages"
+
+
+def environment(container, name="plumtree-0", address="10.1.2.3"):
+    """Return the container's environment, including the values that the kubelet fills in."""
+    filled = {"status.podIP": address, "metadata.name": name, "metadata.namespace": NAMESPACE}
+    env = {}
+    for each in container.get("env", ()):
+        if "value" in each:
+            # A value can refer only to the variables before it.
+            env[each["name"]] = re.sub(r"\$\((\w+)\)", lambda found: env[found[1]], each["value"])
+        else:
+            env[each["name"]] = filled[each["valueFrom"]["fieldRef"]["fieldPath"]]
+    return env
 
 
 class Cluster:
@@ -33,12 +49,6 @@ class Cluster:
 
     def __init__(self, variant):
         self.objects = build(KUBERNETES / variant)
-        self.specs = {
-            each["metadata"]["name"]: each["spec"]["template"]["spec"]
-            for each in self.objects
-            if each["kind"] in ("StatefulSet", "Deployment")
-        }
-        (self.container,) = self.specs["plumtree"]["containers"]
         self.pki = Pki("cluster.local")
         self.pods = []
         # Under tmp_path, the socket path in a pod's state directory would be too long.
@@ -53,8 +63,16 @@ class Cluster:
         with contextlib.ExitStack() as stack:
             stack.enter_context(self._directory)
             for pod in self.pods:
-                stack.callback(pod.process.wait)
-                stack.callback(pod.process.kill)
+                stack.callback(pod.kill)
+
+    @property
+    def specs(self):
+        """The pod specification of each workload, by name."""
+        return {
+            each["metadata"]["name"]: each["spec"]["template"]["spec"]
+            for each in self.objects
+            if each["kind"] in ("StatefulSet", "Deployment")
+        }
 
     def set_dns(self, addresses):
         path = self.directory / "dns.new"
@@ -94,16 +112,20 @@ class Pod:
             self._mount_volumes(cluster)
         self.log = cluster.directory / f"{name}.log"
         env = {name: value for name, value in os.environ.items() if "PLUMTREE" not in name}
-        for each in container["env"]:
-            # The only value that the kubelet fills in is the pod's address.
-            env[each["name"]] = self._host_path(each.get("value", address))
+        for variable, value in environment(container, name, address).items():
+            env[variable] = self._host_path(value)
         # A real pod has its own network namespace and can bind all addresses.
         env["PLUMTREE_LISTEN"] = f"{address}:{self._ports['quic']}"
         env["PLUMTREE_HTTP_PROBES"] = f"{address}:{self._ports['http']}"
+        if "API_HOST" in env:
+            env["API_HOST"] = address
         self.state_dir = Path(env["PLUMTREE_STATE_DIR"]) if "PLUMTREE_STATE_DIR" in env else None
         self.id = self._identity()
-        if env.get("PLUMTREE_INSTANCE") == "auto":
-            self.id += f"#{address}-{self._ports['quic']}"
+        instance = env.get("PLUMTREE_INSTANCE")
+        if instance == "auto":
+            instance = f"{address}-{self._ports['quic']}"
+        if instance:
+            self.id += f"#{instance}"
         with self.log.open("wb") as log:
             self.process = subprocess.Popen(
                 self._command(),
@@ -119,7 +141,7 @@ class Pod:
         if "secret" in volume:
             return f"spiffe://cluster.local/node/{volume['secret']['secretName']}"
         template = Template(volume["csi"]["volumeAttributes"]["csi.cert-manager.io/uri-sans"])
-        return template.substitute(POD_NAMESPACE="messages", POD_NAME=self.name)
+        return template.substitute(POD_NAMESPACE=NAMESPACE, POD_NAME=self.name)
 
     def _mount_volumes(self, cluster):
         self._root.mkdir()
@@ -155,12 +177,14 @@ class Pod:
         assert self.process.poll() is None, self.log.read_text()
         return text in self.log.read_text()
 
+    def endpoint(self, port_name):
+        return f"{self.address}:{self._ports[port_name]}"
+
     async def probe(self, kind):
         """Return whether the probe succeeds."""
         probe = self._container[kind]["httpGet"]
-        address = f"{self.address}:{self._ports[probe['port']]}"
         try:
-            response = await http_request(address, probe["path"])
+            response = await http_request(self.endpoint(probe["port"]), probe["path"])
         except OSError:
             return False
         return 200 <= response.status < 400
@@ -176,6 +200,14 @@ class Pod:
         status = Path(f"/proc/{self.process.pid}/status").read_text()
         (line,) = [line for line in status.splitlines() if line.startswith("VmHWM:")]
         return int(line.split()[1]) * 1024
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+
+    def delete_volumes(self):
+        """Make the next pod with this name start with empty volumes."""
+        shutil.rmtree(self._root)
 
     async def terminate(self):
         """Send SIGTERM, wait out the grace period, and return the exit code."""
