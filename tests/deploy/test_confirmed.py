@@ -117,14 +117,9 @@ async def test_web_pod_finishes_requests_when_it_stops_and_pauses_when_keepers_r
         assert await charge_until_sent(stopping, "order-1") == ACCEPTED
 
         request = await start_unconfirmed_charge(stopping, "order-2", *keepers)
-        exit_code = asyncio.create_task(stopping.terminate())
-        async with asyncio.timeout(WAIT_S):
-            while await stopping.probe("readinessProbe"):
-                await asyncio.sleep(0.05)
+        assert await stopping.terminate() == 0
+        assert await request == UNKNOWN
         keepers[1].process.send_signal(signal.SIGCONT)
-        # On a busy machine, the confirmation can come too late. The client gets an answer anyway.
-        assert await request in (ACCEPTED, UNKNOWN)
-        assert await exit_code == 0
 
         await until(lambda: all(billing_at(each) == [(0, 2)] for each in keepers))
         started_at = time.monotonic()
