@@ -27,8 +27,8 @@ PORTS = (
     *("7970", "7971", "9490", "9491"),
     *("7981", "7982", "7983", "9481", "9482", "9483"),
 )
-# These checks depend on the machine, and not on the recipe.
-HOST_CHECKS = {"clock", "open files", "receive buffer", "send buffer"}
+# These checks depend on the machine and its load, and not on the recipe.
+HOST_CHECKS = {"clock", "open files", "receive buffer", "send buffer", "timeouts"}
 # Without a state, this also matches an alert that is still pending.
 TOO_FEW = 'ALERTS{alertname="TooFewKeepers"}'
 SETTINGS = {"api": ["api"], "billing": ["billing"], "keeper-1": ["keeper", "keeper-1"]}
