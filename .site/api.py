@@ -48,7 +48,7 @@ SUBMODULES = {
     "plumtree_quic.logs": ("JsonLines Limit", "monitoring.md"),
     "plumtree_quic.observe.measures": ("Measures", None),
     "plumtree_quic.store.contract": (
-        "KeyStore ChainStore LedgerStore StoredBundle Kept StoredStream StoredKey Page Recovered "
+        "KeyStore ChainStore LedgerStore StoredBundle StoredStream StoredKey Page Recovered "
         "ReaderState Committed StreamKey Decode check_reader READERS_MAX READER_NAME_BYTES_MAX "
         "ACKED_RUNS_MAX",
         None,

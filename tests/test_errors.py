@@ -13,6 +13,12 @@ def test_all_errors_derive_from_plumtree_error():
         assert issubclass(getattr(errors, name), PlumtreeError)
 
 
+def test_only_timeouts_are_timeout_errors():
+    classes = [getattr(errors, name) for name in errors.__all__]
+    timeouts = [each for each in classes if issubclass(each, TimedOut)]
+    assert [each for each in classes if issubclass(each, TimeoutError)] == timeouts
+
+
 def test_module_exports_every_error_that_the_package_exports():
     assert set(plumtree_quic.__all__) & vars(errors).keys() <= set(errors.__all__)
 
@@ -32,7 +38,6 @@ def test_error_survives_pickling(error):
     assert type(copy) is type(error)
     assert str(copy) == str(error)
     assert vars(copy) == vars(error)
-    assert isinstance(copy, TimeoutError)
 
 
 @pytest.mark.parametrize(

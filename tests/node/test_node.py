@@ -168,8 +168,9 @@ async def test_seed_that_has_left_does_not_count_for_a_later_join(pki):
 @one_engine
 async def test_request_without_a_handler_fails_immediately(pki):
     async with cluster(pki, "ab") as (a, b):
-        with pytest.raises(NoHandler, match=r"no Delegate\.on_request"):
+        with pytest.raises(NoHandler, match=r"no Delegate\.on_request") as raised:
             await a.request(b.id, b"?", timeout=WAIT_S)
+        assert not isinstance(raised.value, TimeoutError)
 
 
 async def test_delegate_request_fails_when_the_member_leaves(pki, monkeypatch):

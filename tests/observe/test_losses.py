@@ -39,7 +39,7 @@ async def test_every_reason_in_stats_is_polled(pki, monkeypatch):
     async with node(pki) as a:
         await until(lambda: polled)
         unpolled = (LOSSES.keys() | DELAYS.keys()) & a.stats().keys() - polled.keys()
-    assert unpolled == {"parked_expired", "rows_unserved"}  # always 0
+    assert not unpolled
 
 
 async def test_loss_reaches_the_delegate_the_event_stream_and_the_log(pki, caplog):
