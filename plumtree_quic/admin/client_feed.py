@@ -9,13 +9,14 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from plumtree_quic.api.message import Gap
 from plumtree_quic.client.protocol.frames import FrameWriter, pack
 from plumtree_quic.client.protocol.subscription_queue import MESSAGE_OVERHEAD_BYTES
 from plumtree_quic.errors import ConfigError, LocalProtocolError
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.node import Gap, Message, Node, OrderedSubscription, Subscription
+from plumtree_quic.node import Message, Node
 from plumtree_quic.node.node import lifecycle_of
-from plumtree_quic.node.pubsub.subscription import GapReached
+from plumtree_quic.node.pubsub.subscription import GapReached, OrderedSubscription, Subscription
 
 # Per subscription. Beyond this limit, the oldest unacknowledged messages can no longer be
 # acknowledged, and will be redelivered.

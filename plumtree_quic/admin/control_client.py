@@ -143,7 +143,7 @@ def stream(
         order: "fifo" yields each sender's messages in order. If some do not arrive in time, an
             object with a ``gap`` key is yielded in their place.
         since: also yield stored messages broadcast since this Unix time; 0 for all of them.
-        own: include broadcasts by the node and its local clients. Nodes of release 0.1 ignore it.
+        own: include broadcasts by the node and its local clients.
 
     Raises:
         LinkError: no node is listening at `path`.
@@ -190,7 +190,7 @@ def _connect(path: Path, ping_timeout_s: float = PING_TIMEOUT_S) -> socket.socke
 
 
 def _ping(connection: socket.socket, path: Path) -> None:
-    """Ping the node. Release 0.1 replies with an error, which also shows that it is alive."""
+    """Ping the node. Any response shows that it is alive."""
     _send(connection, {"op": "ping"})
     try:
         # Read byte by byte, so as not to consume any of the next response.

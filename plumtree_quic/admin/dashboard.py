@@ -22,10 +22,12 @@ from plumtree_quic.admin.application import (
     percentile_ms,
 )
 from plumtree_quic.admin.reports import notices
+from plumtree_quic.api.delegate import ClusterEvent
+from plumtree_quic.api.members import Branch, Member, Peer
 from plumtree_quic.errors import PlumtreeError, escape
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.signed import MemberState
-from plumtree_quic.node import Branch, ClusterEvent, Member, Node, Peer
+from plumtree_quic.node import Node
 from plumtree_quic.node.application import ApplicationStatus
 from plumtree_quic.node.node import lifecycle_of
 from plumtree_quic.node.supervisor import SupervisedTask

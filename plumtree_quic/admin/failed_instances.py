@@ -78,7 +78,7 @@ class InstanceJobs:
 
     def read(self, directory: Path, ids: Iterable[MessageId | str]) -> list[Message]:
         """Return the contents of one instance's jobs. See `Node.read_jobs`."""
-        payload = pack_ids(ids, "read_jobs")
+        payload = pack_ids(ids)
         request = {"op": "read_jobs", "group": self.group, "bytes": len(payload)}
         path = directory / SOCKET_NAME
         results = stream_results(path, request, payload, timeout_s=RESPONSE_TIMEOUT_S)

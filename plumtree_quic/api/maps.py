@@ -24,7 +24,7 @@ class SharedMapEntry(Generic[_T]):
     """A value of a shared map, with who wrote it and when. See `SharedMap.entry`.
 
     Attributes:
-        author: None if it is unknown, as for entries that an older release stored or supplied.
+        author: None if it is unknown, as for entries that an older release stored.
         time: Unix seconds by the author's clock. None for a value from `setdefault`.
 
     Example::

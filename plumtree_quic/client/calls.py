@@ -293,7 +293,7 @@ def read_jobs(group: str, ids: object) -> "Operation[list[Message]]":
     fields = {"op": "read_jobs", "group": check_group_name(group)}
     listed = list_ids(ids)
     starts = range(0, max(1, len(listed)), READ_SIZE)
-    payloads = [pack_ids(listed[start : start + READ_SIZE], "read_jobs") for start in starts]
+    payloads = [pack_ids(listed[start : start + READ_SIZE]) for start in starts]
 
     async def operation(connection: Connection, timeout_s: float) -> "list[Message]":
         shared = {"shared": connection.is_shared()}
@@ -314,7 +314,7 @@ def change_jobs(op: str, group: str, ids: object) -> Operation[int]:
     from plumtree_quic.client.protocol.failed_jobs import pack_ids
 
     fields = {"op": op, "group": check_group_name(group), "all": ids is None}
-    payload = b"" if ids is None else pack_ids(ids, op)
+    payload = b"" if ids is None else pack_ids(ids)
     if len(payload) > MAX_UPDATE_BYTES:
         raise MessageTooLarge("too many IDs for one call; split them, or omit them to select all")
 
@@ -413,7 +413,7 @@ def members(identity: str | None) -> "Operation[list[Member]]":
                 zone=member["zone"],
                 meta=base64.b64decode(member["meta"]),
                 handlers=tuple(member["handlers"]),
-                policy_digest=member.get("policy_digest", ""),
+                policy_digest=member["policy_digest"],
             )
             for member in json.loads(body)
         ]

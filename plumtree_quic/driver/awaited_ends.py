@@ -14,8 +14,7 @@ from plumtree_quic.ids import MemberKey
 from plumtree_quic.store.contract import StreamKey
 from plumtree_quic.store.outbox import OutboxStore
 
-# Release 0.6.0 ignores the values whose names begin with "gap ".
-_PREFIX = "gap end "
+_PREFIX = "gap end "  # part of the stored format
 _RECORD_FORMAT = struct.Struct(">16sQQ")  # origin, epoch, last sequence number
 
 

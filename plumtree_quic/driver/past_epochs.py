@@ -3,8 +3,8 @@
 A publisher with a store starts each epoch by naming the last message of the previous one, however
 long ago that was. The core forgets a departed origin within minutes, and a node that joined after
 that has never heard of it. One record per origin therefore outlives the core's state, and is saved
-among the store's outbox values, which older releases ignore. The origin's earlier epochs are kept
-in memory too, because a peer with a longer retention offers them again whenever the origin returns.
+among the store's outbox values. The origin's earlier epochs are kept in memory too, because a peer
+with a longer retention offers them again whenever the origin returns.
 
 A node waits for an epoch that began before its first join only if it has seen that epoch running,
 or a peer knows of its messages. Without a store, every start is a first join. The time of the join

@@ -1,7 +1,7 @@
 """Remembers which gaps a node has reported, so that it does not repeat them after a restart.
 
-The records are saved among the store's outbox values, which older releases ignore. A record that is
-missing or corrupt only causes another report.
+The records are saved among the store's outbox values. A record that is missing or corrupt only
+causes another report.
 """
 
 import struct

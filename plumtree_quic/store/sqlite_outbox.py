@@ -1,7 +1,7 @@
 """The outbox of a SqliteStore: the format of its two tables, and the statements that use them.
 
-Rows refer to no other table, and nothing about them is cached. So neither expiry, nor a failed
-transaction, nor an older release can invalidate them. outbox.py documents the interface.
+Rows refer to no other table, and nothing about them is cached. So neither expiry nor a failed
+transaction can invalidate them. outbox.py documents the interface.
 """
 
 import sqlite3

@@ -70,7 +70,7 @@ def read_headers(packed: bytes) -> dict[str, str]:
     """Unpack the output of `pack_headers`. Never raises.
 
     Malformed headers yield {} rather than an error: the payload is still useful, and the relay is
-    not necessarily at fault, because older versions do not validate headers.
+    not necessarily at fault, because relays do not validate headers.
     """
     headers: dict[str, str] = {}
     if len(packed) > MAX_HEADERS_BYTES or packed[-1:] != b"\n":

@@ -8,8 +8,7 @@ and its signature. The header has each topic's key ID, and the layout: each mess
     plaintext = length (varint) | header ranges | an ordinary body with the topic's messages
 
 A sealed bundle claims to be compressed but never is, because its size would then reveal what one
-caller's data has in common with another's. No zstd frame starts with a zero, so releases before
-0.3.0 relay the bundle and always fail to open it.
+caller's data has in common with another's. It starts with a zero, unlike any zstd frame.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

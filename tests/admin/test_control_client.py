@@ -5,7 +5,6 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
 
 import pytest
 
@@ -78,27 +77,6 @@ def test_stale_socket_is_distinguished_from_a_missing_one(tmp_path):
         former.bind(str(path))
     with pytest.raises(LinkError, match="crashed or was killed"):
         send_request(path, {"op": "status"})
-
-
-def test_older_node_without_ping_is_supported(tmp_path):
-    """It replies to the ping with an error, which still shows that it is alive."""
-    path = tmp_path / "admin.sock"
-
-    def respond(listening):
-        connection, _ = listening.accept()
-        with connection, connection.makefile("rb") as lines:
-            lines.readline()
-            connection.sendall(b'{"ok": false, "error": "unknown op \'ping\'"}\n')
-            lines.readline()
-            connection.sendall(b'{"ok": true, "node_id": "a"}\n')
-
-    with socket.socket(socket.AF_UNIX) as listening:
-        listening.bind(str(path))
-        listening.listen()
-        thread = threading.Thread(target=respond, args=(listening,))
-        thread.start()
-        assert send_request(path, {"op": "status"}) == {"node_id": "a"}
-        thread.join()
 
 
 @pytest.mark.parametrize("text", ["healthy", "ready", "converged", "peers=0", "peers=12"])

@@ -6,8 +6,8 @@ import pytest
 
 from plumtree_quic import MemberState, Node
 from plumtree_quic.admin.dashboard import MAX_DETAIL_CHARACTERS, MAX_MEMBERS, HistoryRecorder, view
+from plumtree_quic.api.members import Branch, Member, Peer
 from plumtree_quic.ids import NodeId
-from plumtree_quic.node import Branch, Member, Peer
 from plumtree_quic.proto.effects import FellBehind, MemberLagging
 from plumtree_quic.testing import cluster
 from tests.rigs import incident, inside

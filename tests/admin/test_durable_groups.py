@@ -158,14 +158,12 @@ async def test_status_shows_a_kept_group_and_its_problem(capsys):
 
 @pytest.mark.slow
 @virtual
-async def test_status_marks_a_durable_group_and_accepts_an_older_nodes_response(capsys):
+async def test_status_marks_a_durable_group(capsys):
     async with served_group() as (_, worker):
         response = reports.status(worker.node)
     line = "group g: replicas 1, backlog 0 (oldest 0.0 s), handled here 1, dropped 0"
     assert f"{line} (durable)" in status_lines(capsys, response)
-    for field in ("kept_groups", "notices", "subscribers", "handlers", "requests"):
-        del response[field]
-    del response["groups"][0]["is_durable"]
+    response["groups"][0]["is_durable"] = False
     assert line in status_lines(capsys, response)
 
 

@@ -45,13 +45,6 @@ ONE_FAILED = """(() => {
     return box.left < graph.left || box.right > graph.right;
   }).map((text) => text.textContent);
 })()"""
-# Stops polling, and draws the groups as release 0.8.0 reports them.
-WITHOUT_LENDING_FIELDS = """(() => {
-  refresh = async () => {};
-  view.groups = view.groups.map(({ lent, borrowed, retrying, ...older }) => older);
-  draw();
-  return true;
-})()"""
 SCROLLS_SIDEWAYS = """[...document.querySelectorAll("#application .scroll")]
   .some((panel) => panel.scrollWidth > panel.clientWidth)"""
 # Mallory may not publish, so her topic appears in a security event.
@@ -351,9 +344,6 @@ async def test_group_shows_loans_and_retries_unless_they_are_zero_or_missing(
             plain,
         ]
         assert await tab.value(SCROLLS_SIDEWAYS) is False
-
-        await tab.value(WITHOUT_LENDING_FIELDS)
-        assert await texts(tab, "#subscribers .note") == [plain, plain]
         assert tab.problems == []
         await server.close()
 

@@ -13,6 +13,8 @@ from plumtree_quic import Node, PlumtreeConfig, QuicConfig
 from plumtree_quic.cli.main import run
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.pki.identity import Step
+from tests.net.test_link import change_hello
+from tests.rigs import inside
 from tests.rigs.nodes import joined
 from tests.rigs.pki import Pki, key_pem, utc
 from tests.rigs.terminals import silent_address
@@ -200,6 +202,13 @@ async def test_cluster_mismatch_is_reported_with_both_names(ca, capsys):
         assert "FAIL  14" in out
         assert "the peer is in cluster 'blue', we are in 'green'" in out
         assert await connect(node.address, *flags(ca), "--cluster", "blue") == 0
+
+
+async def test_node_that_is_too_old_is_reported_with_the_upgrade_path(ca, capsys):
+    async with node_of(ca) as node:
+        change_hello(inside.driver(node), minor=6)
+        assert await connect(node.address, *flags(ca)) == 1
+    assert "wire 1.6: upgrade through 0.9.0" in capsys.readouterr().out
 
 
 async def test_unsigned_cluster_passes_with_a_note(ca, capsys):

@@ -1,6 +1,7 @@
 """The tables of `plumtree-quic status` and `members`, including untrusted member data."""
 
 import json
+from collections import defaultdict
 
 import pytest
 from rich.console import Console
@@ -9,19 +10,33 @@ from plumtree_quic.cli import status as views
 from plumtree_quic.cli.main import run
 from plumtree_quic.cli.status import show_status, stdout_console
 
+MEMBER = {
+    "zone": "",
+    "addresses": ["x:1"],
+    "epoch": 1,
+    "incarnation": 0,
+    "state": "alive",
+    "replaced": False,
+    "seed": False,
+    "handlers": [],
+    "policy_digest": "",
+    "data": {},
+}
+PEER = {"zone": "", "address": "x:1", "undialable": "", "key_exchange": "X25519"}
+
 
 def shown(capsys, members, peers=(), reasons=(), console=None, **more):
-    common = {"zone": "", "addresses": ["x:1"], "epoch": 1, "incarnation": 0, "state": "alive"}
     response = {
         "node_id": "a",
         "address": "x:1",
         "health": "healthy",
+        "engine": {"name": "aioquic"},
         "reasons": reasons,
-        "members": [{**common, **each} for each in members],
-        "peers": peers,
+        "members": [MEMBER | each for each in members],
+        "peers": [PEER | each for each in peers],
         **more,
     }
-    show_status(console or Console(), response)
+    show_status(console or Console(), defaultdict(list, response))
     return capsys.readouterr().out
 
 
@@ -58,7 +73,7 @@ def test_peer_with_an_undialable_address_is_marked(capsys, monkeypatch):
 
 
 def test_status_and_peers_show_the_key_exchange(capsys):
-    common = {"zone": "", "address": "x:1", "eager": False, "rtt_ms": 7.0}
+    common = PEER | {"eager": False, "rtt_ms": 7.0}
     groups = {"b": "X25519", "c": "X25519MLKEM768", "d": "X25519MLKEM768"}
     links = [{**common, "node_id": name, "key_exchange": group} for name, group in groups.items()]
     Console().print(views.link_table(links, str))
@@ -116,8 +131,7 @@ def members(capsys, monkeypatch):
     """Run `members` against a fake node that knows the given members."""
 
     def members(node_ids, *arguments):
-        common = {"zone": "", "addresses": ["10.0.0.5:7946"], "epoch": 1, "seed": False}
-        found = [{**common, "node_id": each, "state": "alive"} for each in node_ids]
+        found = [MEMBER | {"node_id": each, "addresses": ["10.0.0.5:7946"]} for each in node_ids]
         response = {"members": found, "update_order": list(node_ids)}
         monkeypatch.setattr(
             views, "send_request", lambda _path, request: {request["op"]: response[request["op"]]}
@@ -140,9 +154,9 @@ def test_instance_column_appears_only_if_there_are_instances(members):
     assert members(["spiffe://shop/web"])[0].split()[:2] == ["member", "state"]
 
 
-def test_built_in_handlers_that_an_older_node_reports_are_hidden(monkeypatch, capsys):
-    member = {"node_id": "spiffe://shop/web", "state": "alive", "zone": "", "addresses": ["x:1"]}
-    member |= {"epoch": 1, "seed": False, "handlers": ["group:g:1281a8b4", "keep:g:1281a8b4"]}
+def test_built_in_handlers_are_hidden(monkeypatch, capsys):
+    handlers = ["group:g:1281a8b4", "keep:g:1281a8b4"]
+    member = MEMBER | {"node_id": "spiffe://shop/web", "handlers": handlers}
     monkeypatch.setattr(views, "send_request", lambda *_: {"members": [member]})
     assert run(("members", "--state-dir", "state")) == 0
     assert "handlers" not in capsys.readouterr().out

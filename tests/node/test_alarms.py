@@ -323,9 +323,6 @@ async def test_history_without_a_key_alarms_only_if_it_may_be_owed(tmp_path, cap
             show_status(stdout_console(), status)
             count = losses.counts["sealed_unreadable"]
             assert f"undecryptable: {count})" in capsys.readouterr().out
-            del status["loss_alarms"]  # as an older node replies
-            show_status(stdout_console(), status)
-            assert "undecryptable: 1)" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(("subscribed", "is_lost"), [("other", False), (TOPIC, True)])

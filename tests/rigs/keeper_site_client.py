@@ -1,10 +1,8 @@
 """A publisher or worker of a `KeeperSite`, which runs until it is killed.
 
-    confirm FIRST     publish jobs from this number on, and print each one that keepers confirm
-    publish COUNT     publish jobs without confirmation, of which the last is large
-    work [NUMBER...]  print each billed job, and give up these
-
-All but `confirm` use the API of 0.7.0.
+confirm FIRST     publish jobs from this number on, and print each one that keepers confirm
+publish COUNT     publish jobs without confirmation, of which the last is large
+work [NUMBER...]  print each billed job, and give up these
 """
 
 import asyncio

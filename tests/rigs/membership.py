@@ -39,8 +39,8 @@ def state_update(subject, state, *, signer=None, epoch=1, incarnation=0):
 
 def hello(of, *, yours=None, wanted=True):
     return Hello(
-        major=1,
-        minor=0,
+        major=wire.MAJOR,
+        minor=wire.MINOR,
         features=0,
         cluster="default",
         record=of,

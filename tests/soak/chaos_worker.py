@@ -31,9 +31,10 @@ from pathlib import Path
 import attrs
 
 from plumtree_quic import QuicConfig
+from plumtree_quic.api.message import Gap
 from plumtree_quic.config import PlumtreeConfig, StorageConfig, SyncConfig
 from plumtree_quic.errors import JoinError, NodeClosed, PlumtreeError
-from plumtree_quic.node import Gap, Node
+from plumtree_quic.node import Node
 from plumtree_quic.store.sqlite import SqliteStore
 
 SUBSCRIPTION = "log"
@@ -126,8 +127,7 @@ class Worker:
             advertise=options["advertise"],
             store=store,
             state_dir=state_dir,
-            # Release 0.1.0 has no such argument (upgrade.py).
-            **({"instance": options["instance"]} if "instance" in options else {}),
+            instance=options.get("instance"),
         )
         self.rate = 0.0
         self.sizes = options.get("sizes", SIZES)

@@ -67,9 +67,9 @@ def aggregate_members(reports: Mapping[str, dict[str, Any]]) -> dict[str, Any]:
 
 
 def _workload_of(report: Mapping[str, Any]) -> Workload:
-    # "run" has only the fields that every release can read.
+    # Reports saved before 0.5.0 have only "run".
     workload = Workload(**report.get("workload", {}) | report["run"])
-    # Older members report `--rate inf` as it was given.
+    # They also have `--rate inf` as it was given.
     return workload if math.isfinite(workload.rate or 0) else attrs.evolve(workload, rate=None)
 
 

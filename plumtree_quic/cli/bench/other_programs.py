@@ -18,7 +18,7 @@ def other_programs_share(reports: Sequence[Mapping[str, Any]], own_cpu_s: float)
             continue
         samples = [each.get("sampled_cpu_s", {}) for each in reports if _share_a_core(report, each)]
         if not all(samples):
-            continue  # a member from before 0.6.0 would look like another program
+            continue  # saved by a release before 0.6.0, whose member looks like another program
         affinity, cores = report["cpu_limits"][0]
         nodes_cpu_s = sum(sample["own"] for sample in samples)
         others_cpu_s = max(0.0, report["sampled_cpu_s"]["all"] - nodes_cpu_s - own_cpu_s)

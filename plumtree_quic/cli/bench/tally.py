@@ -111,7 +111,8 @@ class Tally:
         """Return the counts as JSON data.
 
         "due" is the number of expected deliveries, and "foreign" is the number of messages that are
-        not part of this round. Before 0.5.0, only the keys that end in "_warm" excluded a warm-up.
+        not part of this round. `--merge` reads the keys that end in "_warm", because only those
+        exclude the warm-up in reports saved before 0.5.0.
         """
         return {
             "due": self.expected,

@@ -1,6 +1,6 @@
 """Saves a keeper's ledgers in its store. Without a `LedgerStore`, they stay in memory.
 
-Declared groups are saved in the outbox, because 0.4.0 deletes the ledgers that it cannot read.
+Declared groups are saved in the outbox instead.
 """
 
 import logging

@@ -122,7 +122,7 @@ class Rerouter:
         watch = OutgoingRequest(handler, b"", b"", WATCH_S, kind=DirectKind.WATCH)
         try:
             reply = await self._requests.call(member, watch, now, now + WATCH_S, WATCH_S)
-        except PlumtreeError:  # the member is busy, unreachable, draining or too old
+        except PlumtreeError:  # the member is busy, unreachable or draining
             reply = b""
         if not (free_slots := int.from_bytes(reply[:1])):
             await asyncio.sleep(now + WATCH_S - loop.time())

@@ -51,7 +51,7 @@ from plumtree_quic.security.pki.identity import (
     parse_identity,
     public_key_of,
 )
-from plumtree_quic.security.pki.renewed_cas import best_path_first, first_to_expire
+from plumtree_quic.security.pki.renewed_cas import first_to_expire
 from plumtree_quic.security.pki.revocation import ON_STALE_CHOICES, Revocation
 
 logger = logging.getLogger("plumtree_quic.security")
@@ -497,7 +497,6 @@ class QuicConfig:
         if contents.crl_error:
             problems = (*revocation.problems, contents.crl_error)
             revocation = attrs.evolve(revocation, problems=problems)
-        chain = best_path_first(leaf, chain, anchors, revocation, now)
         self._credentials = Credentials(
             leaf=leaf,
             leaf_der=to_der(leaf),

@@ -1,4 +1,4 @@
-"""Applies the rule in ca_versions.py to the chain that a node sends, and to a chain's expiry."""
+"""Applies the rule in ca_versions.py to a chain's expiry and renewal."""
 
 import datetime
 from collections.abc import Iterator, Sequence
@@ -11,18 +11,6 @@ from plumtree_quic.security.pki.identity import choose_chain, paths_of
 from plumtree_quic.security.pki.revocation import Revocation
 
 _not_after = attrgetter("not_valid_after_utc")
-
-
-def best_path_first(
-    leaf: x509.Certificate,
-    chain: Sequence[x509.Certificate],
-    anchors: Sequence[x509.Certificate],
-    revocation: Revocation,
-    now: datetime.datetime,
-) -> list[x509.Certificate]:
-    """Order a chain for sending. Of two versions of a CA, older nodes use the first."""
-    best = choose_chain(leaf, chain, anchors, now, revocation.severity_at(now)).path
-    return sorted(chain, key=lambda cert: cert not in best.certificates)
 
 
 def first_to_expire(

@@ -61,7 +61,7 @@ async def test_refused_client_takes_the_next_free_connection(tmp_path, monkeypat
         await waiting
 
 
-async def test_older_node_that_only_disconnects_is_not_reported_as_absent(tmp_path, client):
+async def test_node_that_only_disconnects_is_not_reported_as_absent(tmp_path, client):
     path = client_socket_path(tmp_path)
     async with await asyncio.start_unix_server(lambda _, writer: writer.close(), path):
         error = await refusal_of(client)

@@ -78,23 +78,6 @@ def test_outage_during_the_handshake_does_not_shrink_the_packets(cut_after):
     assert min(largest_packets(net, a, b)) > LARGE_BYTES
 
 
-def test_dialer_that_does_not_probe_gets_no_probe_after_its_handshake():
-    """With qh3, that could shrink the packets of a node of 0.6.0."""
-    net = Net(latency_s=0.000_1)
-    a, b = net.node("a"), net.node("b", settings=LOOPBACK)
-    link = a.dial(b)
-    net.path = lambda source, *_: source is b or link.authenticated_id is None
-    sizes = []
-
-    def record(source, data, _address):
-        if source is b and link.authenticated_id:
-            sizes.append(len(data))
-
-    net.wiretap = record
-    net.run(2.0)
-    assert 0 < max(sizes) <= FORWARDER_BYTES  # b retransmits, because it gets no Finished
-
-
 def test_other_links_send_no_probes():
     net = Net()
     sizes = []

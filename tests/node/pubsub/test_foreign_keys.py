@@ -124,18 +124,13 @@ async def test_refusal_that_overtakes_the_publishers_new_policy_is_a_loss(policy
 
 
 @pytest.mark.parametrize(
-    ("holder_name", "readers", "version", "is_explained"),
-    [
-        ("p", "psr", (1, 5), True),
-        ("p", "psr", (1, 4), False),
-        ("p", "ps", (1, 5), False),
-        ("s", "psr", (1, 5), False),
-    ],
-    ids=["origin", "older link", "denied by policy", "another holder"],
+    ("holder_name", "readers", "is_explained"),
+    [("p", "psr", True), ("p", "ps", False), ("s", "psr", False)],
+    ids=["origin", "denied by policy", "another holder"],
 )
 @virtual
 async def test_only_the_origin_says_that_the_audience_alone_excludes_a_reader(
-    policy, holder_name, readers, version, is_explained
+    policy, holder_name, readers, is_explained
 ):
     async with cluster(0, config=CONFIG, policy=policy) as net:
         nodes = {name: await start(net, name) for name in "psr"}
@@ -148,7 +143,6 @@ async def test_only_the_origin_says_that_the_audience_alone_excludes_a_reader(
         (key,) = inside.driver(holder).keyring._keys.values()
         replies = []
         filter_frames(reader, lambda _, frame: type(frame) is not KeyReply or replies.append(frame))
-        inside.link(holder, reader.id).version = version
         inside.link(reader, holder.id).send(KeyRequest(*key.ref))
         await asyncio.sleep(1)
         assert replies == [KeyReply(*key.ref, b"", is_explained)]

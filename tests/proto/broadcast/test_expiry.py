@@ -3,7 +3,6 @@
 from collections import deque
 from random import Random
 
-import attrs
 import pytest
 
 from plumtree_quic.config import PlumtreeConfig
@@ -331,7 +330,7 @@ def test_neighbors_converge_on_the_departed_instances_they_track(low_limit):
                 assert each.get(*job(number, each.now))
     assert a.known_jobs() != b.known_jobs()
     for one, other in ((a, b), (b, a)):
-        peer_hello = attrs.evolve(hello(of=record(other.name)), minor=2)
+        peer_hello = hello(of=record(other.name))
         route(one, other, one.core.link_up(node_id(other.name), peer_hello, one.now))
     assert exchange(60) > 0
     exchange(60)

@@ -1,4 +1,4 @@
-"""A node process that the test controls. It also runs on release 0.3.0.
+"""A node process that the test controls.
 
     python -m tests.rigs.hub.member NAME HOST SETTINGS [SEED]
 
@@ -12,7 +12,6 @@ import logging
 import sys
 from pathlib import Path
 
-import plumtree_quic
 from plumtree_quic import Delegate, Node, NotCovered, PlumtreeConfig, QuicConfig, StorageConfig
 from tests.rigs import inside
 
@@ -63,9 +62,6 @@ class Member:
 
     async def peers(self):
         return sorted(peer.node_id.name for peer in self.node.peers())
-
-    async def source(self):
-        return plumtree_quic.__file__
 
     async def stats(self, *names):
         return [self.node.stats()[name] for name in names]

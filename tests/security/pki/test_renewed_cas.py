@@ -229,7 +229,7 @@ def test_ca_that_is_followed_by_its_renewal_does_not_limit_the_chain(starts_in_s
 
 
 @pytest.mark.parametrize("revoked", [0, 1])
-def test_file_with_two_versions_of_a_ca_sends_the_unrevoked_one_first(tmp_path, revoked):
+def test_file_with_two_versions_of_a_ca_uses_the_unrevoked_one(tmp_path, revoked):
     cas = [issuing().cert, issuing().cert]
     paths = attrs.evolve(PKI.node("a", issuer=issuing()), chain=tuple(cas)).write(tmp_path, "a")
     (tmp_path / "ca.crt").write_bytes(PKI.ca_pem)

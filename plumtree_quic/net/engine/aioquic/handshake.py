@@ -82,9 +82,7 @@ class Handshake(AioquicEngine):
             # Before the Retry, the server keeps no state.
             is_due = self._retry_count and (self._peer_probe_bytes or not self._handshake_complete)
         else:
-            # In a client of 0.6.0, a probe after its handshake can shrink the packets for good.
-            is_first = self._flights_sent == 1
-            is_due = not self._handshake_complete and (self._peer_probe_bytes or is_first)
+            is_due = not self._handshake_complete
         if size <= PADDED_INITIAL_BYTES or not is_due:
             return b""
         header = bytes([_FIXED_BIT]) + self._peer_cid.cid

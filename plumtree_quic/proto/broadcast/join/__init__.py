@@ -7,7 +7,7 @@ It uses these mechanisms:
 - The outage is the time for which peers think that the node has missed messages (restart.py). It
   starts earlier if the node had not confirmed that it was caught up (../sync/confirmations.py).
 - The checkpoint corrects that estimate with what the node has delivered (checkpoints.py). It cannot
-  replace the estimate, because a crashed node sends none and older peers keep none.
+  replace the estimate, because a crashed node sends none.
 - The bookmark is the store offset at which the subscribers stopped (node/pubsub/bookmark.py).
 - A leaving node moves the bookmark, or the start of its outage, back to any message that is
   incomplete, lacks a key or is held back (node/undelivered.py). Later messages can then repeat.
