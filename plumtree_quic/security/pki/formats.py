@@ -1,11 +1,12 @@
 """Parsing of certificate, private key and CRL files in common formats.
 
-Supports PEM, DER, PKCS#7 and PKCS#12, including the variants that Windows and Kubernetes produce:
-UTF-16, byte order marks, joined lines and double base64 encoding. Validation happens elsewhere.
+Supports PEM, DER, PKCS#7 and PKCS#12. PEM may have a UTF-8 byte order mark, any line endings, and
+joined or indented lines. Validation happens elsewhere.
 """
 
 import base64
 import binascii
+import codecs
 import contextlib
 import re
 import warnings
@@ -36,8 +37,10 @@ _PARSE_ERRORS = (
 _BEGIN = b"-----BEGIN "
 _END = b"-----END "
 _DASHES = b"-----"
-_BYTE_ORDER_MARKS = {b"\xff\xfe": "utf-16", b"\xfe\xff": "utf-16", b"\xef\xbb\xbf": "utf-8-sig"}
-_BASE64 = re.compile(rb"[A-Za-z0-9+/]{16,}={0,2}")
+# The start of PEM or DER in base64, or a BEGIN line that ends with an escaped newline.
+_ENCODED_START = re.compile(
+    rb"\A\W*+(?:LS0tLS1CRUdJTi|MI[A-Za-z0-9+/]{58})|-----BEGIN [A-Z0-9 ]{1,40}-----\\[rn]"
+)
 _SEQUENCE_TAG = b"\x30"  # every DER structure read here starts with this tag
 _CERTIFICATE_LABELS = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE", "PKCS7", "PKCS12")
 _CRL_LABEL = "X509 CRL"
@@ -134,7 +137,6 @@ def read_certificates(
 
 def is_pkcs12(content: bytes) -> bool:
     """Whether this is a PKCS#12 file. Such files usually need a password, even without a key."""
-    content = _strip_encoding(content)
     return _BEGIN not in content and _detect_label(content) == "PKCS12"
 
 
@@ -199,8 +201,11 @@ def extract_crls(content: bytes, name: str) -> list[bytes]:
 
     Other files, such as a README or a PEM certificate, give an empty list. Unknown binary content
     counts as a damaged CRL, and so does non-PEM text in a file with a suffix such as ``.crl``.
+
+    Raises:
+        CredentialsError: The file is PEM or DER in another encoding, such as UTF-16.
     """
-    content = _strip_encoding(content)
+    content = _plain_content(content, name)
     if _BEGIN in content:
         return [block.content for block in _pem_blocks(content) if block.label == _CRL_LABEL]
     return [content] if _CRL_FILE_NAME.search(name) or not _is_text(content) else []
@@ -224,39 +229,23 @@ def _is_text(content: bytes) -> bool:
         return False
 
 
-def _detect_encoding(content: bytes) -> str:
-    """Return the encoding of UTF-16 or BOM-marked text (as Windows writes it), otherwise ""."""
-    for mark, encoding in _BYTE_ORDER_MARKS.items():
-        if content.startswith(mark):
-            return encoding
-    # In UTF-16, every other byte of ASCII text is zero.
-    even_zeros = content[:64:2].count(0)
-    odd_zeros = content[1:64:2].count(0)
-    if abs(odd_zeros - even_zeros) < 24:
-        return ""
-    return "utf-16-le" if odd_zeros > even_zeros else "utf-16-be"
+def _plain_content(content: bytes, name: str) -> bytes:
+    """Return `content` without a UTF-8 byte order mark. Reject any other encoding.
 
-
-def _strip_encoding(content: bytes) -> bytes:
-    """Strip extra encoding, quoting and escaping from PEM or DER data."""
-    if content.startswith(_SEQUENCE_TAG):
-        return content
-    encoding = _detect_encoding(content)
-    if encoding:
-        content = content.decode(encoding, "replace").encode("ascii", "replace")
-    if _BEGIN in content:
-        # JSON and .env files escape their newlines.
-        return content.replace(b"\\r", b"").replace(b"\\n", b"\n")
-    unspaced = b"".join(content.split()).strip(b"\"'")
-    if _BASE64.fullmatch(unspaced):
-        with contextlib.suppress(binascii.Error):
-            return _strip_encoding(base64.b64decode(unspaced, validate=True))
-    return content
+    Text outside PEM blocks is ignored, so an encoded CA or CRL would otherwise go unnoticed.
+    """
+    without_nuls = content.replace(b"\0", b"")  # UTF-16 pads ASCII with NULs
+    if without_nuls.count(_BEGIN) > content.count(_BEGIN) or _ENCODED_START.search(without_nuls):
+        raise CredentialsError(
+            f"{name} is not plain PEM or DER; save it without UTF-16, an extra layer of base64 "
+            "or escaped newlines"
+        )
+    return content.removeprefix(codecs.BOM_UTF8)
 
 
 def _split_blocks(content: bytes, name: str, content_type: str) -> list[_Block]:
     """Return a file's PEM blocks, or a single block if it is not PEM. Rejects an empty file."""
-    content = _strip_encoding(content)
+    content = _plain_content(content, name)
     if not content.strip():
         raise CredentialsError(f"{name} is empty; it must contain a PEM {content_type}")
     if _BEGIN in content:

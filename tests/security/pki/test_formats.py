@@ -42,18 +42,28 @@ REJECTED = bytes.fromhex("300ca00a06082b06010505070301")
 
 TEXT_VARIANTS = {
     "with a byte order mark": lambda pem: b"\xef\xbb\xbf" + pem,
-    "in UTF-16 (PowerShell's >)": lambda pem: pem.decode().encode("utf-16"),
-    "in UTF-16 without a byte order mark": lambda pem: pem.decode().encode("utf-16-le"),
-    "in UTF-16, big-endian": lambda pem: pem.decode().encode("utf-16-be"),
     "with Windows line endings": lambda pem: pem.replace(b"\n", b"\r\n"),
+    "with a byte order mark on each block": lambda pem: pem.replace(
+        b"-----BEGIN", b"\xef\xbb\xbf-----BEGIN"
+    ),
     "with old Mac line endings": lambda pem: pem.replace(b"\n", b"\r"),
     "with text before and after it": lambda pem: b"Bag Attributes\n  x: 1\n" + pem + b"\n# end\n",
     "indented, as in YAML": lambda pem: re.sub(rb"(?m)^", b"    ", pem),
     "in one line": lambda pem: pem.replace(b"\n", b" "),
+    "without a final newline": lambda pem: pem.rstrip(),
+}
+ENCODED_VARIANTS = {
+    "in UTF-16 (PowerShell's >)": lambda pem: pem.decode().encode("utf-16"),
+    "in UTF-16 without a byte order mark": lambda pem: pem.decode().encode("utf-16-le"),
+    "in UTF-16, big-endian": lambda pem: pem.decode().encode("utf-16-be"),
+    "with UTF-16 appended (PowerShell's >>)": lambda pem: pem + pem.decode().encode("utf-16-le"),
+    "with UTF-8 appended to UTF-16": lambda pem: pem.decode().encode("utf-16") + pem,
     "with \\n for newlines, in quotes": lambda pem: b'"%s"' % pem.replace(b"\n", b"\\n"),
+    "with \\n in one of its blocks": lambda pem: pem + pem.replace(b"\n", b"\\n"),
     "in base64 (a Secret's data)": base64.b64encode,
     "in base64 of several lines": base64.encodebytes,
-    "without a final newline": lambda pem: pem.rstrip(),
+    "in base64 and UTF-16": lambda pem: base64.b64encode(pem).decode().encode("utf-16"),
+    "without BEGIN and END lines": lambda pem: base64.encodebytes(der(pem)),
 }
 
 
@@ -119,6 +129,20 @@ KEYS = {
 @pytest.mark.parametrize("form", KEYS)
 def test_private_key_loads_in_every_format(form):
     QuicConfig.from_pem(cert=A.cert_pem, key=KEYS[form](A.key), ca=PKI.ca_pem)
+
+
+@pytest.mark.parametrize("form", ENCODED_VARIANTS)
+@pytest.mark.parametrize("name", ["cert", "key", "ca"])
+def test_encoded_file_is_rejected_without_being_quoted(name, form):
+    files = {"cert": A.cert_pem, "key": A.key_pem, "ca": PKI.ca_pem}
+    files[name] = ENCODED_VARIANTS[form](files[name])
+    with pytest.raises(CredentialsError) as caught:
+        QuicConfig.from_pem(**files)
+    assert str(caught.value) == (
+        f"{name} is not plain PEM or DER; save it without UTF-16, an extra layer of base64 or "
+        "escaped newlines"
+    )
+    assert caught.value.__context__ is None
 
 
 def encrypted(password):
@@ -288,6 +312,16 @@ def test_crl_loads_in_every_format(form):
     assert revocation.problems == ()
     assert revocation.check([A.cert, INTERMEDIATE.cert], utc()).status is RevocationStatus.UNKNOWN
     assert revocation.check([PKI.node("b", serial=A.cert.serial_number).cert], utc()).is_rejected
+
+
+@pytest.mark.parametrize("form", ENCODED_VARIANTS)
+@pytest.mark.parametrize("name", ["ca.crl", "revoked"])
+def test_encoded_crl_is_an_error(tmp_path, name, form):
+    """After a mere warning, crl_on_stale="open" would accept the certificates that it revokes."""
+    pem = make_crl(PKI, A.cert.serial_number).public_bytes(Encoding.PEM)
+    (tmp_path / name).write_bytes(ENCODED_VARIANTS[form](pem))
+    with pytest.raises(CredentialsError, match=f"{name} is not plain PEM or DER"):
+        read_crls(tmp_path)
 
 
 def test_ca_with_an_ed25519_key_can_revoke():
