@@ -6,8 +6,8 @@ import re
 from plumtree_quic.config import Settings
 from plumtree_quic.config.arguments import check_strings
 from plumtree_quic.config.node import MAX_SEEDS, check_seed_count
-from plumtree_quic.config.normalize import looks_like_pem, placeholder_problem
-from plumtree_quic.errors import ConfigError, looks_like_file_contents, quote, redact
+from plumtree_quic.config.normalize import looks_like_pem
+from plumtree_quic.errors import ConfigError, quote
 
 Address = tuple[str, int]
 
@@ -20,8 +20,6 @@ LINK_LOCAL_PROBLEM = "IPv6 link-local addresses are unsupported"
 # Non-ASCII letters are allowed, because the resolver applies IDNA encoding.
 _HOST_NAME = re.compile(r"\w[\w-]*(\.\w[\w-]*)*\.?")
 _DIGITS_AND_DOTS = re.compile(r"[\d.]+", re.ASCII)
-_IPV6_CHARACTERS = re.compile(r"[0-9A-Fa-f:.]*(%.*)?", re.ASCII)
-_MAX_QUOTED_CHARACTERS = 300
 
 
 def parse_address(text: str, example_port: int = DEFAULT_PORT) -> Address:
@@ -36,9 +34,10 @@ def parse_address(text: str, example_port: int = DEFAULT_PORT) -> Address:
     is_valid_host = _is_ipv6(bare_host) if bracketed else not host or _is_host(host)
     if separator and is_valid_host and _is_port(port):
         return (bare_host, int(port))
-    examples = f"10.0.0.5:{example_port} or [::1]:{example_port}"
-    problem = _address_problem(redact(text)[:_MAX_QUOTED_CHARACTERS], example_port)
-    raise ConfigError(f"{_quote_redacted(text)} is not host:port (like {examples}): {problem}")
+    raise ConfigError(
+        f"{_quote_redacted(text)} is not host:port; write one host name or IP address and a port "
+        f"up to 65535, like 10.0.0.5:{example_port} or [::1]:{example_port}"
+    )
 
 
 def _is_port(text: str) -> bool:
@@ -66,56 +65,6 @@ def _is_host(text: str) -> bool:
 def _quote_redacted(text: str) -> str:
     """Quote an invalid address, hiding any credentials before the host."""
     return quote(re.sub(r"\A(\w+://)?.*@", r"\1***@", text))
-
-
-def _address_problem(text: str, example_port: int) -> str:
-    """Explain what is wrong with an address and how to fix it."""
-    host, separator, port = text.rpartition(":")
-    if problem := _syntax_problem(text):
-        return problem
-    if text.isdigit():
-        return f"it is only a port; write :{text} or HOST:{text}"
-    if _is_ipv6(text) or (text.count(":") > 1 and _IPV6_CHARACTERS.fullmatch(text)):
-        return f"write an IPv6 address in brackets, like [::1]:{example_port}"
-    if ":" in host and not host.startswith("["):
-        return "it has more than one port; use one address, or separate several with commas"
-    if not separator or text.endswith("]"):
-        example_host = text if text.endswith("]") or _is_host(text) else "host"
-        return f"it has no port; the default is {example_port}: {example_host}:{example_port}"
-    if not _is_port(port):
-        return f"the port must be a number up to 65535 (default: {example_port}), not {port[:20]!r}"
-    return _host_problem(host)
-
-
-def _syntax_problem(text: str) -> str:
-    """Describe the problem if `text` is not an address at all (such as a URL), or return ""."""
-    if looks_like_file_contents(text):
-        return "it has several lines or fields; specify one address"
-    if reason := placeholder_problem(text):
-        return reason
-    if url := re.search(r"://(?:.*@)?([^/?]*)", text):
-        return f"it is a URL; use just {url[1] or 'the host and port'}"
-    if "@" in text:
-        return "it contains a user name or password; use just the host and port"
-    if set(text) & set("\"'`\u201c\u201d\u2018\u2019"):
-        return "it contains quotes; remove them"
-    if "#" in text:
-        return "it has a trailing comment; move that to its own line"
-    if text.strip() != text or not text.isprintable():
-        return "it contains whitespace; remove it"
-    if re.search(r"[\s,;|]", text):
-        return "it is more than one address; specify only one"
-    if "/" in text:
-        return f"it ends with a path or netmask; write {text.partition('/')[0]}"
-    return ""
-
-
-def _host_problem(host: str) -> str:
-    if host.startswith("["):
-        return "brackets are only for IPv6 addresses"
-    if _DIGITS_AND_DOTS.fullmatch(host):
-        return f"{host} is not an IPv4 address (four numbers up to 255, without leading zeros)"
-    return f"{quote(host)} is not a valid host name"
 
 
 def numeric_address(text: str) -> Address | None:
@@ -160,7 +109,7 @@ def advertised_address(advertise: str, port: int) -> str:
         host = advertise[1:-1]
         advertised_port = port
     elif ":" not in advertise:
-        raise _undialable_error(advertise, _syntax_problem(advertise) or _host_problem(advertise))
+        raise _undialable_error(advertise, "it is not a host name or IP address")
     else:
         host, advertised_port = parse_address(advertise)
         if not advertised_port:

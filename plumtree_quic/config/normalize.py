@@ -9,7 +9,9 @@ import ipaddress
 import json
 import os
 import re
+import string
 import unicodedata
+from collections import defaultdict
 from collections.abc import Mapping
 from urllib.parse import urlsplit
 
@@ -24,10 +26,7 @@ _QUOTE_PAIRS = {'"': '"', "'": "'", "\u201c": "\u201d", "\u2018": "\u2019", "\u2
 _PLACEHOLDER = re.compile(
     r"\$\([^()]*\)|\$\{[^{}]*\}|\{\{[^{}]*\}\}|(?<!\w)\$[A-Za-z_]\w*|(?<!\w)%[A-Za-z_]\w*%"
 )
-_VARIABLE = re.compile(r"\$(?:\{([A-Za-z_]\w*)\}|([A-Za-z_]\w*))", re.ASCII)
 _SEPARATORS = re.compile(r"[\s,;]+")
-
-_EXPONENT = re.compile(r"\d+(?:\.\d+)?e\+?\d{1,2}", re.ASCII | re.IGNORECASE)
 
 
 def clean(text: str) -> str:
@@ -49,20 +48,12 @@ def normalize_text(text: str) -> str:
 
 
 def placeholder_problem(text: str) -> str:
-    """Describe an unexpanded placeholder in `text`, with a hint, or return "".
+    """Describe an unexpanded placeholder in `text`, or return "".
 
     For example, Kubernetes leaves ``$(POD_IP)`` unexpanded if the variable is not defined.
     """
     match = _PLACEHOLDER.search(redact(text))
-    if match is None:
-        return ""
-    if match[0].startswith("$("):
-        hint = "Kubernetes only expands variables that are defined earlier under env:"
-    elif match[0].startswith("{{"):
-        hint = "render the template first"
-    else:
-        hint = "a shell expands it; docker --env-file, systemd and TOML do not"
-    return f"the placeholder {match[0]} was not expanded ({hint})"
+    return f"the placeholder {match[0]} was not expanded; write the value itself" if match else ""
 
 
 def split_list(text: str) -> tuple[str, ...]:
@@ -156,64 +147,43 @@ def expand_path(text: str, environ: Mapping[str, str] | None = None) -> Expanded
 
 def _expand(path: str, variables: Mapping[str, str]) -> str:
     _check_path_text(path)
-
-    def substitute(match: re.Match[str]) -> str:
-        name = match[1] or match[2]
-        if variables.get(name):
-            return variables[name]
-        if _exists_literally(path, match.end()):
-            return match[0]
-        raise ConfigError(
-            f"is {path!r}, but the variable {name} is not set; set it or use the full path"
-        )
-
-    expanded = _VARIABLE.sub(substitute, path)
-    if not expanded.startswith("~"):
-        return expanded
-    tilde_prefix, slash, rest = expanded.partition("/")
-    home = (tilde_prefix == "~" and variables.get("HOME")) or os.path.expanduser(tilde_prefix)
-    if home.startswith("~"):
-        hint = f"write ./{path} for a file of that name"
-        raise ConfigError(f"is {path!r}, but there is no user {tilde_prefix[1:]!r}; {hint}")
-    return home.rstrip("/") + slash + rest or "/"
+    # `$$` is not an escape, because a path may be expanded twice: as a setting and as an argument.
+    template = string.Template(path.replace("$$", "$$$$"))
+    placeholder = _PLACEHOLDER.search(template.safe_substitute(defaultdict(str)))
+    if placeholder is not None and not _exists_literally(path, path.find(placeholder[0])):
+        raise ConfigError(f"is {path!r}: {placeholder_problem(placeholder[0])}")
+    # An empty variable counts as unset, or "$DATA/state" would become "/state".
+    values = {name: value for name, value in variables.items() if value}
+    for match in template.pattern.finditer(path):
+        name = match["named"] or match["braced"]
+        if name and name not in values and not _exists_literally(path, match.end()):
+            raise ConfigError(
+                f"is {path!r}, but the variable {name} is not set; set it or use the full path"
+            )
+    expanded = template.safe_substitute(values)
+    if expanded.partition("/")[0] == "~" and "HOME" in values:  # expanduser reads only os.environ
+        return values["HOME"].rstrip("/") + expanded[1:] or "/"
+    expanded = os.path.expanduser(expanded)
+    if expanded.startswith("~"):
+        raise ConfigError(f"is {path!r}, but that user has no home directory; use the full path")
+    return expanded
 
 
 def _check_path_text(path: str) -> None:
-    """Raise ConfigError if the string is clearly not a single path."""
-    if any(char in path for char in "\b\t\n\f\r"):
-        # In TOML, "C:\temp" contains a tab.
-        hint = "in TOML, put paths with backslashes in single quotes"
-        raise ConfigError(f"is {quote(path)}, which contains a tab or newline; {hint}")
-    if looks_like_file_contents(path):
-        raise ConfigError("looks like file contents; save them to a file and pass the path")
-    if "://" in path:
-        raise ConfigError(f"is the URL {quote(path)}; use the path of a local file")
-    if redact(path) != path:
-        raise ConfigError(f"is {quote(path)}, which contains a password; pass only the path")
+    """Reject a value that would otherwise be created as a directory, or be logged as a path."""
+    may_be_secret = looks_like_file_contents(path) or redact(path) != path
+    if may_be_secret or re.search(r"[\b\t\n\f\r]|://", path):
+        raise ConfigError(f"is {quote(path)}; write the path of a local file or directory")
     comment_start = path.find(" #")
     if comment_start >= 0 and not _exists_literally(path, comment_start):
         hint = "move the comment to a line of its own"
         raise ConfigError(f"is {quote(path[:comment_start])}, followed by a comment; {hint}")
-    placeholder = _PLACEHOLDER.search(_VARIABLE.sub("", path))
-    if placeholder is not None and not _exists_literally(path, path.find(placeholder[0])):
-        raise ConfigError(f"is {path!r}: {placeholder_problem(placeholder[0])}")
 
 
 def _exists_literally(path: str, offset: int) -> bool:
     """Whether `path` exists unexpanded, up to the end of the component that contains `offset`."""
     end = path.find("/", offset)
     return os.path.lexists(path if end < 0 else path[:end])
-
-
-def number_hint(text: str) -> str:
-    """Suggest how to rewrite an unparsable number, or return ""."""
-    if _EXPONENT.fullmatch(text) and float(text).is_integer():
-        return f"; write {float(text):.0f}"
-    if re.fullmatch(r"\d{1,3}([ ,.']\d{3})+", text, re.ASCII):
-        return f"; write {re.sub(r'[^0-9]', '', text)}, without separators"
-    if re.fullmatch(r"\d+,\d+", text, re.ASCII):
-        return f"; write {text.replace(',', '.')}"
-    return ""
 
 
 def looks_like_pem(text: str) -> bool:

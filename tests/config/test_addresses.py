@@ -1,4 +1,4 @@
-"""Parsing of addresses, and errors that explain common mistakes."""
+"""Parsing of addresses, and the error that shows the right form."""
 
 import pytest
 
@@ -9,34 +9,20 @@ from plumtree_quic.errors import ConfigError
 
 
 @pytest.mark.parametrize(
-    ("text", "hint"),
+    "text",
     [
-        ("quic://a:7946", "it is a URL; use just a:7946"),
-        ("a", "it has no port; the default is 7946: a:7946"),
-        ("[::1]", "it has no port; the default is 7946: [::1]:7946"),
-        ("7946", "it is only a port; write :7946"),
-        ("::1", "write an IPv6 address in brackets"),
-        ("fd00::1:7946", "write an IPv6 address in brackets"),
-        ("a:70000", "the port must be a number up to 65535"),
-        ("a:http", "the port must be a number up to 65535"),
-        ("a:1,b:2", "it is more than one address"),
-        ("a:1\r", "it contains whitespace"),
-        (r"a:1\nb:1", "more than one port; use one address"),
-        ("a:1&b:1", "more than one port; use one address"),
-        ('"a:1"', "it contains quotes"),
-        ("$(POD_IP):1", "the placeholder $(POD_IP) was not expanded"),
-        ("10.0.0.5:1/udp", "ends with a path or netmask; write 10.0.0.5:1"),
-        ("10.0.0.256:1", "10.0.0.256 is not an IPv4 address"),
-        ("010.0.0.5:1", "010.0.0.5 is not an IPv4 address"),
-        ("*:7946", "'*' is not a valid host name"),
-        ("[a]:7946", "brackets are only for IPv6 addresses"),
+        "quic://a:7946", "a", "[::1]", "7946", "::1", "fd00::1:7946", "a:70000", "a:http",
+        "a:1,b:2", r"a:1\nb:1", "a:1&b:1", "a:1\r", '"a:1"', "$(POD_IP):1", "10.0.0.5:1/udp",
+        "10.0.0.256:1", "010.0.0.5:1", "*:7946", "[a]:7946",
     ],
-)
-def test_invalid_address_is_rejected_with_a_hint(text, hint):
+)  # fmt: skip
+def test_invalid_address_is_rejected_with_the_right_form(text):
     with pytest.raises(ConfigError) as caught:
         parse_address(text)
-    assert f"{text!r} is not host:port (like 10.0.0.5:7946" in str(caught.value)
-    assert hint in str(caught.value)
+    assert str(caught.value) == (
+        f"{text!r} is not host:port; write one host name or IP address and a port up to 65535, "
+        "like 10.0.0.5:7946 or [::1]:7946"
+    )
 
 
 @pytest.mark.parametrize(
@@ -93,5 +79,5 @@ def test_address_error_names_the_variable(variable, value):
 
 
 def test_http_address_error_suggests_the_http_port():
-    with pytest.raises(ConfigError, match="the default is 9464: host:9464"):
+    with pytest.raises(ConfigError, match=r"like 10\.0\.0\.5:9464"):
         listen_address("host", probes_only=True)

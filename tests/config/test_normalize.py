@@ -89,16 +89,10 @@ def test_only_the_line_ending_is_stripped_from_a_password():
 
 
 @pytest.mark.parametrize(
-    ("written", "hint"),
-    [
-        ("$(POD_NAMESPACE)", "Kubernetes only expands"),
-        ("${NAMESPACE}", "a shell expands it"),
-        ("$NAMESPACE", "a shell expands it"),
-        ("{{ .Values.cluster }}", "render the template"),
-    ],
+    "written", ["$(POD_NAMESPACE)", "${NAMESPACE}", "$NAMESPACE", "{{ .Values.cluster }}"]
 )
-def test_unexpanded_placeholder_is_rejected(written, hint):
-    assert f"the placeholder {written} was not expanded ({hint}" in error_for(CLUSTER=written)
+def test_unexpanded_placeholder_is_rejected(written):
+    assert f"the placeholder {written} was not expanded" in error_for(CLUSTER=written)
 
 
 def test_variable_name_with_a_byte_order_mark_is_rejected():
@@ -118,18 +112,13 @@ def test_integer_is_parsed_as_in_toml(written, value):
     assert config.message_cache_max_size == value
 
 
-@pytest.mark.parametrize(
-    ("written", "suffix"),
-    [
-        ("1 MiB", "an integer"), ("64KB", "an integer"), ("1e3", "; write 1000"),
-        ("10,000", "; write 10000, without separators"), ("10s", "an integer"),
-        ("1000 # of them", "an integer"),
-    ],
-)  # fmt: skip
-def test_other_number_formats_are_rejected_with_the_correct_spelling(written, suffix):
-    with pytest.raises(ConfigError, match="which is not an integer") as caught:
-        PlumtreeConfig.from_env({"PLUMTREE_MESSAGE_CACHE_MAX_SIZE": written})
-    assert str(caught.value).endswith(suffix)
+@pytest.mark.parametrize("written", ["1 MiB", "1e3", "10,000", "10.000", "10s", "1000 # of them"])
+def test_other_number_formats_are_rejected_with_the_right_form(written):
+    assert error_for(MESSAGE_CACHE_MAX_SIZE=written).endswith("is not an integer, like 1000")
+
+
+def test_decimal_comma_is_rejected_with_the_right_form():
+    assert error_for(HEALTH__REPAIR_RATE_DEGRADED="0,5").endswith("is not a number, like 0.5")
 
 
 @pytest.mark.parametrize(
@@ -244,12 +233,15 @@ def test_literal_path_created_by_an_earlier_version_is_still_used(home):
     ("written", "hint"),
     [
         ("$NOT_SET_ANYWHERE/state", "the variable NOT_SET_ANYWHERE is not set"),
+        ("state-${NOT_SET_ANYWHERE}", "the variable NOT_SET_ANYWHERE is not set"),
+        ("/var/{{ name }}", "the placeholder {{ name }} was not expanded"),
+        ("/var/$$HOME", "the placeholder $HOME was not expanded"),
         ("/var/$(POD_NAME)", "the placeholder $(POD_NAME) was not expanded"),
         ("${DATA:-/var}/x", "the placeholder ${DATA:-/var} was not expanded"),
-        ("~nobody-of-that-name/x", "write ./~nobody-of-that-name/x for a file of that name"),
-        ("file:///etc/x", "is the URL"),
+        ("~nobody-of-that-name/x", "that user has no home directory"),
+        ("file:///etc/x", "write the path of a local file"),
         ("/var/lib/x # state", "followed by a comment"),
-        ("C:\temp", "a tab or newline"),
+        ("C:\temp", "write the path of a local file"),
         ("a\0b", "NUL byte"),
     ],
 )
@@ -258,6 +250,20 @@ def test_implausible_path_is_rejected(home, written, hint):
     assert message.startswith("PLUMTREE_STATE_DIR is ")
     assert hint in message
     assert os.listdir() == []
+
+
+def test_empty_variable_in_a_path_counts_as_unset():
+    with pytest.raises(ConfigError, match="the variable DATA is not set"):
+        expand_path("$DATA/state", {"DATA": ""})
+
+
+def test_tilde_is_the_home_of_the_given_environment(home):
+    assert expand_path("~/state", {"HOME": "/srv/app/"}).path == "/srv/app/state"
+
+
+@pytest.mark.parametrize("name", ["c$", "run.$$", "$1"])
+def test_dollar_without_a_name_is_literal(home, name):
+    assert expand_path(f"$HOME/{name}/state").path == str(home / name / "state")
 
 
 def test_pem_key_in_a_path_setting_is_not_shown():

@@ -135,7 +135,7 @@ def test_syntax_error_names_the_file_without_quoting_it(content):
     content = re.sub(r"\bS\b", SECRET, content)
     Path("app.toml").write_bytes(content.encode("utf-8", "surrogateescape"))
     message = rejected(PlumtreeConfig.from_toml, "app.toml")
-    assert re.match(r"app\.toml .*(lines? \d|NUL bytes)", message)
+    assert re.match(r"app\.toml .*(at line \d|at end of document|not UTF-8)", message)
     rejected(Settings.read, {"PLUMTREE_CONFIG": "app.toml"})
     rejected(Policy.from_toml, content, "policy", NodeId(B))
 
@@ -376,7 +376,6 @@ def test_token_before_the_host_of_an_address_is_hidden(seed):
 def test_url_with_credentials_still_shows_its_host():
     message = rejected(check_addresses, Settings.read({"PLUMTREE_SEEDS": TEXTS["URL"]}))
     assert message.startswith("PLUMTREE_SEEDS: 'amqp://***@localhost:5672/path' is not host:port")
-    assert message.endswith("use just localhost:5672")
 
 
 @pytest.mark.slow
