@@ -18,7 +18,7 @@ def test_each_listed_test_file_exists():
     assert [test for test in named if not (ROOT / test.partition("::")[0]).exists()] == []
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_all_checks_are_found_and_their_mutants_compile():
     mutants = [(path, source) for path in FILES for _, source in mutations(ROOT, path)]
     assert len(mutants) > 300

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.soak
+
 SKIPS = {
     "marked": "import pytest\n@pytest.mark.skip\ndef test_it(): pass\n",
     "condition": "import pytest\n@pytest.mark.skipif(True, reason='x')\ndef test_it(): pass\n",
@@ -18,7 +20,6 @@ SKIPS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("strict", ["", "1"], ids=["local", "ci"])
 def test_skip_fails_only_with_plumtree_no_skips(tmp_path, strict):
     shutil.copy(Path(__file__).parent / "conftest.py", tmp_path)

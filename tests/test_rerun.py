@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.soak
 
 SCRIPT = Path(__file__).parents[1] / "scripts/rerun.py"
 OPTIONS = ["-p", "xdist.plugin", "-n", "1", "--dist", "loadfile", "--rootdir=.", "."]

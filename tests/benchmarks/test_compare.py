@@ -11,6 +11,8 @@ from benchmarks.compare import keys, report, run, servers
 from benchmarks.compare.__main__ import SYSTEMS
 from benchmarks.compare.report import short
 
+pytestmark = pytest.mark.soak
+
 
 def result(value, lost=0):
     return run.Result(value, value, value, value, lost, 0)
@@ -44,7 +46,6 @@ async def test_turns_alternate_and_only_losses_are_kept_from_the_warm_up(monkeyp
     assert turns == {"a": [result(4, lost=1), result(5)], "b": [result(3), result(6)]}
 
 
-@pytest.mark.slow
 async def test_baseline_process_imports_its_own_checkout(tmp_path):
     (tmp_path / "plumtree_quic").mkdir()
     (tmp_path / "plumtree_quic/__init__.py").write_text("raise SystemExit(41)")

@@ -1,6 +1,10 @@
 """A short run of benchmarks/encoding.py."""
 
+import pytest
+
 from benchmarks import encoding
+
+pytestmark = pytest.mark.soak
 
 
 def test_every_type_is_measured_with_the_same_payload(capsys, monkeypatch):

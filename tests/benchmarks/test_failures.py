@@ -11,7 +11,7 @@ import pytest
 from benchmarks.compare import run
 from benchmarks.compare.__main__ import SYSTEMS
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.soak
 
 BLOCKED = """
 import resource, signal, subprocess, sys, tempfile

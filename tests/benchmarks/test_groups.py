@@ -9,6 +9,8 @@ import pytest
 from benchmarks import groups
 from benchmarks.compare import member, replicas, report, run
 
+pytestmark = pytest.mark.soak
+
 
 def configured(name, *arguments):
     return groups.configure(groups.SYSTEMS[name], groups.parse_arguments(list(arguments)))
@@ -94,7 +96,6 @@ async def test_paced_turn_reports_its_achieved_rate(last_at, per_s, missed, monk
     assert (result.per_s, result.missed_rate) == (per_s, missed)
 
 
-@pytest.mark.slow
 async def test_durable_group_recovers_its_backlog():
     system = groups.with_options(configured("plumtree-durable"), engine="aioquic")
     result = await groups.recover(1_000, 2, system)
@@ -113,7 +114,6 @@ def test_keepers_and_jetstream_have_the_same_fsync_setting(synchronous, is_synce
     assert theirs.options["is_synced"] == is_synced
 
 
-@pytest.mark.slow
 async def test_confirmed_jobs_are_handled(monkeypatch):
     monkeypatch.setattr(groups, "TAIL_S", 0)
     system = groups.with_options(keeper_systems()[0], engine="aioquic")
@@ -122,7 +122,6 @@ async def test_confirmed_jobs_are_handled(monkeypatch):
     assert result.lost == 0
 
 
-@pytest.mark.slow
 async def test_empty_keeper_refills(monkeypatch, capsys):
     monkeypatch.setattr(groups, "TAIL_S", 0)
     monkeypatch.setattr(groups, "IDLE_S", 0.01)

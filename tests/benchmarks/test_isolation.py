@@ -7,6 +7,8 @@ import pytest
 from benchmarks import isolation
 from benchmarks.compare.run import Case, start
 
+pytestmark = pytest.mark.soak
+
 SYSTEM = isolation.SYSTEMS["plumtree"]
 
 
@@ -17,7 +19,6 @@ def short_faults(monkeypatch):
     monkeypatch.setattr(isolation, "UNBLOCKED_S", 0)
 
 
-@pytest.mark.slow
 async def test_victim_blocks_and_crashes_without_ending_the_run():
     async with start(SYSTEM, {"victim": "bystander"}) as cluster:
         started_at = time.monotonic()
@@ -28,7 +29,6 @@ async def test_victim_blocks_and_crashes_without_ending_the_run():
             cluster.cpu_s()
 
 
-@pytest.mark.soak
 async def test_subscriber_is_measured_before_and_during_a_crash():
     turns = await isolation.measure(SYSTEM, Case(100, 8, 20.0), isolation.crash)
     assert [(each.lost, each.twice) for each in turns] == [(0, 0), (0, 0)]

@@ -11,6 +11,8 @@ import zstandard
 from benchmarks import large
 from benchmarks.compare import member, report, run
 
+pytestmark = pytest.mark.soak
+
 
 class VirtualTimer:
     now = 100.0

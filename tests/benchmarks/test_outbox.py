@@ -1,6 +1,10 @@
 """The verdicts of benchmarks/outbox.py."""
 
+import pytest
+
 from benchmarks import outbox
+
+pytestmark = pytest.mark.soak
 
 
 def phases(cpu_us, memory_bytes):

@@ -10,8 +10,9 @@ from benchmarks.compare.run import ROOT
 from benchmarks.sizing.real_time import problems
 from benchmarks.sizing.rows import Load, Usage
 
+pytestmark = pytest.mark.soak
 
-@pytest.mark.slow
+
 @pytest.mark.parametrize("mode", ["", "--virtual", "--simulate"])
 def test_row_has_the_traffic_of_the_busiest_node(mode, tmp_path):
     options = f"--nodes 3 --publishers 1 --rates 20 --size 8000 --duration 0.5 {mode}".split()

@@ -7,7 +7,7 @@ import pytest
 
 from benchmarks import startup
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.soak
 
 
 @pytest.fixture(autouse=True)

@@ -1,6 +1,10 @@
 """A short run of benchmarks/subscribers.py. tests/api/test_calls.py counts what it times."""
 
+import pytest
+
 from benchmarks.subscribers import FORMS, measure
+
+pytestmark = pytest.mark.soak
 
 
 async def test_every_form_is_measured_with_and_without_retries():

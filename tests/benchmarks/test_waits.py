@@ -8,6 +8,8 @@ import pytest
 from benchmarks import groups, waits
 from benchmarks.compare import member, report, run
 
+pytestmark = pytest.mark.soak
+
 
 @pytest.mark.parametrize(
     ("slowness", "concurrency", "capacity"), [((1, 1, 1, 1), 1, 4), ((10, 1, 1, 1), 2, 6.2)]
@@ -72,7 +74,6 @@ def test_waits_rejects_conflicting_options(arguments, capsys):
     assert "not allowed with argument --waits" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 async def test_backlog_is_drained_and_counted_after_the_cutoff(monkeypatch):
     monkeypatch.setattr(waits, "CUTOFF_S", -1)
     options = groups.parse_arguments(["--waits"])

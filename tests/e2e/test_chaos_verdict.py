@@ -25,6 +25,8 @@ from tests.soak.log_checker import (
 )
 from tests.soak.rolling import RollingRecord
 
+pytestmark = pytest.mark.soak
+
 
 def clean_record():
     """a publishes three messages across a restart; b is killed with one still unacknowledged."""

@@ -7,6 +7,8 @@ from tests.soak import fifty
 from tests.soak.fifty import FiftyRecord
 from tests.soak.log_checker import Accepted, Attempted, Delivered, Member, Started, broken_rules
 
+pytestmark = pytest.mark.soak
+
 
 def clean_record():
     """Four nodes: d is killed at 10 s, and c is partitioned from a and b from 20 to 30 s."""

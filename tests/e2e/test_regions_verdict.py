@@ -19,6 +19,8 @@ from tests.soak.log_checker import (
 )
 from tests.soak.regions import Plan, RegionRecord
 
+pytestmark = pytest.mark.soak
+
 
 def clean_record():
     """eu1 publishes x before a partition, y while it considers us1 failed, and z afterward."""

@@ -30,6 +30,8 @@ from tests.soak.system.history import (
 )
 from tests.soak.system.plan import INSTANCES, KEEPERS, LARGE_BYTES, SMALL_OUTBOX, Plan
 
+pytestmark = pytest.mark.soak
+
 
 class Story:
     """Builds a history by hand. All processes are ready from the start."""

@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.rigs.marks import sweep
 from tests.soak.system.plan import LARGE_BYTES, Plan, with_needs
 from tests.soak.system.run import run
+
+pytestmark = pytest.mark.soak
 
 FEATURES = "durable receipts fifo acks retries dead_letters maps rpc threads"
 # The trace includes the contents of frames only if no topic is private.
@@ -45,8 +46,7 @@ def trace_of(variant):
     return lines
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("variant", sweep(VARIANTS, ci=["public"]))
+@pytest.mark.parametrize("variant", VARIANTS)
 def test_seed_gives_the_same_trace_in_another_process(variant):
     hash_seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
     output = subprocess.check_output(

@@ -8,6 +8,8 @@ from plumtree_quic import NodeId
 from plumtree_quic.store.contract import Committed
 from tests.soak.system.disk import Disk
 
+pytestmark = pytest.mark.soak
+
 ORIGIN = NodeId.parse("spiffe://test/node/api-1")
 STREAM = (b"origin", 1)
 

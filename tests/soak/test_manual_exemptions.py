@@ -10,6 +10,8 @@ from tests.soak.system.history import ClusterRestart, Confirmation, HealthSample
 from tests.soak.system.plan import KEEPERS
 from tests.soak.test_checks import Story, confirm, violated_by_restart
 
+pytestmark = pytest.mark.soak
+
 
 def restart_everything(story, **back_at):
     """Stop all nodes at 10 s, and start the given ones again."""
