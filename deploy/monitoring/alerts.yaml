@@ -8,26 +8,20 @@ groups:
       # --- counters
       # increase() misses whatever was counted before the first sample of a series. These rules use
       # a counter's whole value instead, if it is known to have started from 0 within the window:
-      # - Its node is younger than the window. Releases up to 0.4.0 report only the start of their
-      #   process. The subquery also finds a node that stopped between two evaluations.
+      # - Its node is younger than the window. The subquery also finds a node that stopped between
+      #   two evaluations.
       # - The series is missing from an earlier scrape of its node, as with a new subscriber.
       # Neither is true if Prometheus restarts, or first scrapes a node that has long been running.
-      # Releases up to 0.5.0 have only plumtree_losses_total, which also counts harmless gaps.
       - record: plumtree:losses:increase5m
         expr: >-
           max_over_time((plumtree_loss_alarms_total > 0
-          and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 300
+          and on (job, instance) plumtree_uptime_seconds < 300
           )[1m:5s])
           or increase(plumtree_loss_alarms_total[5m]) > 0
-          or (max_over_time((plumtree_losses_total > 0
-          and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 300
-          )[1m:5s])
-          or increase(plumtree_losses_total[5m]) > 0)
-          unless on (job, instance) last_over_time(plumtree_loss_alarms_total[6m])
       - record: plumtree:store_errors:increase5m
         expr: >-
           max_over_time((plumtree_store_errors_total > 0
-          and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 300
+          and on (job, instance) plumtree_uptime_seconds < 300
           )[1m:5s])
           or increase(plumtree_store_errors_total[5m]) > 0
       - record: plumtree:jobs_refused:increase5m
@@ -40,14 +34,14 @@ groups:
       - record: plumtree:handshakes_refused:increase10m
         expr: >-
           max_over_time((plumtree_handshakes_refused_total > 0
-          and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 600
+          and on (job, instance) plumtree_uptime_seconds < 600
           )[1m:5s])
           unless increase(plumtree_handshakes_refused_total[10m]) > plumtree_handshakes_refused_total
           or increase(plumtree_handshakes_refused_total[10m]) > 0
       - record: plumtree:dead_letters:increase15m
         expr: >-
           max_over_time((plumtree_subscriber_dead_letters_total > 0
-          and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 900
+          and on (job, instance) plumtree_uptime_seconds < 900
           )[1m:5s])
           or plumtree_subscriber_dead_letters_total > 0 and count_over_time(plumtree_subscriber_dead_letters_total[15m])
           < ignoring (subscriber, group) group_left count_over_time(plumtree_health_status[15m])
@@ -55,42 +49,42 @@ groups:
       - record: plumtree:subscriber_calls:increase5m
         expr: >-
           plumtree_subscriber_duration_seconds_count
-          and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 300
+          and on (job, instance) plumtree_uptime_seconds < 300
           or plumtree_subscriber_duration_seconds_count and count_over_time(plumtree_subscriber_duration_seconds_count[5m])
           < ignoring (subscriber, group) group_left count_over_time(plumtree_health_status[5m])
           or increase(plumtree_subscriber_duration_seconds_count[5m])
       - record: plumtree:subscriber_failed:increase5m
         expr: >-
           plumtree_subscriber_failed_total
-          and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 300
+          and on (job, instance) plumtree_uptime_seconds < 300
           or plumtree_subscriber_failed_total and count_over_time(plumtree_subscriber_failed_total[5m])
           < ignoring (subscriber, group, reason) group_left count_over_time(plumtree_health_status[5m])
           or increase(plumtree_subscriber_failed_total[5m])
       - record: plumtree:handler_calls:increase5m
         expr: >-
           plumtree_handler_duration_seconds_count
-          and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 300
+          and on (job, instance) plumtree_uptime_seconds < 300
           or plumtree_handler_duration_seconds_count and count_over_time(plumtree_handler_duration_seconds_count[5m])
           < ignoring (handler) group_left count_over_time(plumtree_health_status[5m])
           or increase(plumtree_handler_duration_seconds_count[5m])
       - record: plumtree:handler_failed:increase5m
         expr: >-
           plumtree_handler_failed_total
-          and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 300
+          and on (job, instance) plumtree_uptime_seconds < 300
           or plumtree_handler_failed_total and count_over_time(plumtree_handler_failed_total[5m])
           < ignoring (handler, reason) group_left count_over_time(plumtree_health_status[5m])
           or increase(plumtree_handler_failed_total[5m])
       - record: plumtree:request_calls:increase5m
         expr: >-
           plumtree_request_duration_seconds_count
-          and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 300
+          and on (job, instance) plumtree_uptime_seconds < 300
           or plumtree_request_duration_seconds_count and count_over_time(plumtree_request_duration_seconds_count[5m])
           < ignoring (handler) group_left count_over_time(plumtree_health_status[5m])
           or increase(plumtree_request_duration_seconds_count[5m])
       - record: plumtree:request_failed:increase5m
         expr: >-
           plumtree_request_failed_total
-          and on (job, instance) (plumtree_uptime_seconds or time() - process_start_time_seconds) < 300
+          and on (job, instance) plumtree_uptime_seconds < 300
           or plumtree_request_failed_total and count_over_time(plumtree_request_failed_total[5m])
           < ignoring (handler, reason) group_left count_over_time(plumtree_health_status[5m])
           or increase(plumtree_request_failed_total[5m])
@@ -570,7 +564,7 @@ groups:
       - record: plumtree:waiting_jobs
         expr: >-
           (
-            (plumtree_kept_group_pending + plumtree_kept_group_failed or plumtree_kept_group_pending) > 0
+            (plumtree_kept_group_pending + plumtree_kept_group_failed) > 0
             unless (plumtree_kept_group_replicas > 0 and plumtree_kept_group_oldest_seconds < 10
             unless plumtree_kept_group_failed > 0)
             unless (plumtree_kept_group_replicas > 0 unless on (job, instance) plumtree_outbox_max_messages > 0)

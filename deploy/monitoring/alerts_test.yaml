@@ -5,9 +5,9 @@ tests:
   - name: a loss fires immediately, and only for the reason that increased
     interval: 1m
     input_series:
-      - series: 'plumtree_losses_total{job="c", instance="a", reason="order_gaps"}'
+      - series: 'plumtree_loss_alarms_total{job="c", instance="a", reason="order_gaps"}'
         values: "0 0 0 4 4 4 4 4 4 4 4 4 4"
-      - series: 'plumtree_losses_total{job="c", instance="a", reason="tree_stale"}'
+      - series: 'plumtree_loss_alarms_total{job="c", instance="a", reason="tree_stale"}'
         values: "7x12"
     alert_rule_test:
       - eval_time: 2m
@@ -67,7 +67,7 @@ tests:
   - name: an undecryptable message fires only its own alert
     interval: 1m
     input_series:
-      - series: 'plumtree_losses_total{job="c", instance="a", reason="sealed_unreadable"}'
+      - series: 'plumtree_loss_alarms_total{job="c", instance="a", reason="sealed_unreadable"}'
         values: "0 0 0 4 4 4"
     alert_rule_test:
       - eval_time: 4m
@@ -1000,9 +1000,9 @@ tests:
   - name: a rejected publisher fires only its own alert
     interval: 1m
     input_series:
-      - series: 'plumtree_losses_total{job="c", instance="a", reason="bundles_not_allowed"}'
+      - series: 'plumtree_loss_alarms_total{job="c", instance="a", reason="bundles_not_allowed"}'
         values: "0 0 0 4 4 4"
-      - series: 'plumtree_losses_total{job="c", instance="a", reason="tree_refused"}'
+      - series: 'plumtree_loss_alarms_total{job="c", instance="a", reason="tree_refused"}'
         values: "0 0 0 4 4 4"
     alert_rule_test:
       - eval_time: 2m
@@ -1023,9 +1023,9 @@ tests:
   - name: bundles that Delegate.validate rejected are still losses
     interval: 1m
     input_series:
-      - series: 'plumtree_losses_total{job="c", instance="a", reason="bundles_not_allowed"}'
+      - series: 'plumtree_loss_alarms_total{job="c", instance="a", reason="bundles_not_allowed"}'
         values: "0x5"
-      - series: 'plumtree_losses_total{job="c", instance="a", reason="tree_refused"}'
+      - series: 'plumtree_loss_alarms_total{job="c", instance="a", reason="tree_refused"}'
         values: "0 0 0 4 4 4"
     alert_rule_test:
       - eval_time: 4m
@@ -1075,14 +1075,6 @@ tests:
         values: "9000+60x19 40+60x30"
       - series: 'plumtree_store_errors_total{job="c", instance="restarted-cleanly", operation="read"}'
         values: "7x19 0x30"
-      # Release 0.4.0 has no uptime.
-      - series: 'process_start_time_seconds{job="c", instance="0.4.0"}'
-        values: "_x20 1160x30"
-      - series: 'plumtree_store_errors_total{job="c", instance="0.4.0", operation="read"}'
-        values: "_x20 1x30"
-      # A node that started long after its process.
-      - series: 'process_start_time_seconds{job="c", instance="new"}'
-        values: "_x20 0x30"
       - series: 'plumtree_uptime_seconds{job="c", instance="old"}'
         values: "_x20 9000+60x30"
       - series: 'plumtree_store_errors_total{job="c", instance="old", operation="read"}'
@@ -1098,7 +1090,6 @@ tests:
         exp_samples:
           - {labels: '{instance="new"}', value: 1}
           - {labels: '{instance="restarted"}', value: 1}
-          - {labels: '{instance="0.4.0"}', value: 1}
     alert_rule_test:
       - eval_time: 27m
         alertname: PlumtreeStoreFailing
@@ -1109,13 +1100,13 @@ tests:
     input_series:
       - series: 'plumtree_uptime_seconds{job="c", instance="a"}'
         values: "_ 10 stale"
-      - series: 'plumtree_losses_total{job="c", instance="a", reason="order_gaps"}'
+      - series: 'plumtree_loss_alarms_total{job="c", instance="a", reason="order_gaps"}'
         values: "_ 1 stale"
-      - series: 'plumtree_losses_total{job="c", instance="a", reason="sealed_unreadable"}'
+      - series: 'plumtree_loss_alarms_total{job="c", instance="a", reason="sealed_unreadable"}'
         values: "_ 1 stale"
-      - series: 'plumtree_losses_total{job="c", instance="a", reason="bundles_not_allowed"}'
+      - series: 'plumtree_loss_alarms_total{job="c", instance="a", reason="bundles_not_allowed"}'
         values: "_ 2 stale"
-      - series: 'plumtree_losses_total{job="c", instance="a", reason="tree_refused"}'
+      - series: 'plumtree_loss_alarms_total{job="c", instance="a", reason="tree_refused"}'
         values: "_ 2 stale"
       - series: 'plumtree_subscriber_dead_letters_total{job="c", instance="a", subscriber="charge"}'
         values: "_ 1 stale"
@@ -1212,6 +1203,8 @@ tests:
     input_series:
       - series: 'plumtree_kept_group_pending{job="c", instance="a", group="billing"}'
         values: "101x2 stale 0x20"
+      - series: 'plumtree_kept_group_failed{job="c", instance="a", group="billing"}'
+        values: "0x2 stale 0x20"
       - series: 'plumtree_members{job="c", instance="a"}'
         values: "1x2 stale 1x20"
       - series: 'plumtree_outbox_info{job="c", instance="a", outbox="disk1", state="open"}'
@@ -1244,12 +1237,16 @@ tests:
     input_series:
       - series: 'plumtree_kept_group_pending{job="c", instance="a", group="billing"}'
         values: "101x2 stale"
+      - series: 'plumtree_kept_group_failed{job="c", instance="a", group="billing"}'
+        values: "0x2 stale"
       - series: 'plumtree_kept_group_replicas{job="c", instance="a", group="billing"}'
         values: "0x2 stale"
       - series: 'plumtree_outbox_info{job="c", instance="a", outbox="disk1", state="open"}'
         values: "1x2 stale"
       - series: 'plumtree_kept_group_pending{job="c", instance="b", group="billing"}'
         values: "_x6 70x10 stale"
+      - series: 'plumtree_kept_group_failed{job="c", instance="b", group="billing"}'
+        values: "_x6 0x10 stale"
       - series: 'plumtree_outbox_info{job="c", instance="b", outbox="disk1", state="open"}'
         values: "_x6 1x10 stale"
     alert_rule_test:
@@ -1273,6 +1270,8 @@ tests:
     input_series:
       - series: 'plumtree_kept_group_pending{job="c", instance="a", group="billing"}'
         values: "101x2 stale"
+      - series: 'plumtree_kept_group_failed{job="c", instance="a", group="billing"}'
+        values: "0x2 stale"
       - series: 'plumtree_kept_group_replicas{job="c", instance="a", group="billing"}'
         values: "0x2 stale"
       - series: 'plumtree_outbox_info{job="c", instance="a", outbox="disk1", state="open"}'
@@ -1302,6 +1301,8 @@ tests:
     input_series:
       - series: 'plumtree_kept_group_pending{job="c", instance="a", group="billing"}'
         values: "101x2 stale"
+      - series: 'plumtree_kept_group_failed{job="c", instance="a", group="billing"}'
+        values: "0x2 stale"
       - series: 'plumtree_kept_group_replicas{job="c", instance="a", group="billing"}'
         values: "0x2 stale"
       - series: 'plumtree_outbox_info{job="c", instance="a", outbox="disk1", state="open"}'
@@ -1325,6 +1326,8 @@ tests:
     input_series:
       - series: 'plumtree_kept_group_pending{job="c", instance="a", group="billing"}'
         values: "101x2 stale _x6 0 stale"
+      - series: 'plumtree_kept_group_failed{job="c", instance="a", group="billing"}'
+        values: "0x2 stale _x6 0 stale"
       - series: 'plumtree_members{job="c", instance="a"}'
         values: "1x2 stale _x6 1 stale"
       - series: 'plumtree_members{job="c", instance="b"}'
@@ -1380,12 +1383,16 @@ tests:
         values: "1000x2 stale"
       - series: 'plumtree_kept_group_pending{job="c", instance="diskless", group="billing"}'
         values: "50x2 stale"
+      - series: 'plumtree_kept_group_failed{job="c", instance="diskless", group="billing"}'
+        values: "0x2 stale"
       - series: 'plumtree_kept_group_replicas{job="c", instance="diskless", group="billing"}'
         values: "2x2 stale"
       - series: 'plumtree_kept_group_oldest_seconds{job="c", instance="diskless", group="billing"}'
         values: "60x2 stale"
       - series: 'plumtree_kept_group_pending{job="c", instance="finished", group="billing"}'
         values: "9 9 0 stale"
+      - series: 'plumtree_kept_group_failed{job="c", instance="finished", group="billing"}'
+        values: "0 0 0 stale"
       - series: 'plumtree_outbox_info{job="c", instance="finished", outbox="disk1", state="open"}'
         values: "1x2 stale"
     alert_rule_test:

@@ -5,6 +5,7 @@ promtool ignores the interval of a rule group, so these cases cannot be in alert
 
 import itertools
 import json
+import re
 import subprocess
 
 import pytest
@@ -18,6 +19,15 @@ pytestmark = [pytest.mark.slow, needs_prometheus]
 
 GROUPS = yaml.safe_load((ROOT / "deploy" / "monitoring" / "alerts.yaml").read_text())["groups"]
 SCRAPES_PER_MINUTE = 4
+
+
+def no_failed_jobs(series):
+    """Return a count of 0 failed jobs for each count of pending ones. A node exports both."""
+    return {
+        name.replace("_pending{", "_failed{"): re.sub(r"(?<!\S)\d+([+-]\d+)?", "0", values)
+        for name, values in series.items()
+        if name.startswith("plumtree_kept_group_pending{")
+    }
 
 
 @pytest.fixture
@@ -38,7 +48,8 @@ def check(tmp_path):
             }
             for minute, fires in expected.items()
         ]
-        inputs = [{"series": name, "values": values} for name, values in series.items()]
+        scraped = no_failed_jobs(series) | series
+        inputs = [{"series": name, "values": values} for name, values in scraped.items()]
         document = {
             "rule_files": ["rules.yaml"],
             "evaluation_interval": group.get("interval", "1m"),
