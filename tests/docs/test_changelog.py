@@ -1,4 +1,4 @@
-"""Each release in the changelog has a date, and lists its sections in the standard order."""
+"""Each full release in the changelog has a date, and lists its sections in the standard order."""
 
 import re
 from datetime import date
@@ -8,7 +8,7 @@ import pytest
 from tests.rigs.pages import ROOT, anchors
 
 TEXT = (ROOT / "CHANGELOG.md").read_text()
-RELEASES = re.split(r"^(?=## )", TEXT, flags=re.MULTILINE)[1:]
+_, *RELEASES, EARLIER = re.split(r"^(?=## )", TEXT, flags=re.MULTILINE)
 SECTIONS = (
     "Incompatible changes",
     "Highlights",
@@ -25,7 +25,14 @@ each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda text: tex
 def test_releases_are_listed_newest_first():
     versions = [tuple(map(int, release.split()[1].split("."))) for release in RELEASES]
     assert versions == sorted(set(versions), reverse=True)
-    assert versions[-1] == (0, 1, 0)
+
+
+def test_every_earlier_release_has_upgrade_steps_and_nothing_else():
+    oldest_minor = int(RELEASES[-1].split()[1].split(".")[1])
+    # The oldest full release has the steps from its predecessor.
+    assert f"### Upgrading from 0.{oldest_minor - 1}.0" in RELEASES[-1]
+    steps = [f"### Upgrading from 0.{minor}.0" for minor in range(oldest_minor - 2, 0, -1)]
+    assert re.findall(r"^#.*", EARLIER, re.MULTILINE) == ["## Earlier releases", *steps]
 
 
 @each_release

@@ -28,6 +28,7 @@ def test_named_flags_exist():
     known = set().union(*map(flags_of, COMMANDS))
     known |= set(re.findall(r"--[a-z-]+", (ROOT / "scripts" / "demo").read_text()))
     known |= {"--namespace", "--patch", "--cascade", "--kustomize"}  # kubectl, in upgrade steps
+    known.add("--env-file")  # docker
     named = {flag for page in pages for flag in re.findall(r"(?<![\w-])--[a-z][a-z-]+", page)}
     assert named - known == set()
 
