@@ -17,6 +17,7 @@ from plumtree_quic import (
     MemoryStore,
     MessageId,
     MessageTooLarge,
+    NodeId,
     NotAllowed,
     OutboxFull,
     PlumtreeError,
@@ -50,6 +51,17 @@ async def client(tmp_path):
 
 async def failed_ids(source):
     return [job.id for job in await source.failed("g")]
+
+
+@pytest.mark.slow
+async def test_client_selects_no_job_of_a_publisher_with_the_same_name(pki, tmp_path, client):
+    async with declaring(pki, tmp_path) as node, broken_replica(pki, node):
+        (job_id,) = await fail_jobs(node, 1)
+        twin = MessageId(NodeId(node.id.replace("/node/", "/eu/")), job_id.epoch, job_id.seq)
+        for change in (client.retry_failed, client.discard_failed):
+            with pytest.raises(ConfigError, match="is not a failed job"):
+                await change("g", [twin])
+        assert await failed_ids(client) == [job_id]
 
 
 @pytest.mark.slow

@@ -5,13 +5,14 @@ import logging
 
 import pytest
 
-from plumtree_quic import IdentityConflict, MemberState, wire
+from plumtree_quic import IdentityConflict, MemberState, Node, QuicConfig, wire
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages.membership import StateUpdates
 from plumtree_quic.proto.effects import Superseded
 from plumtree_quic.security.signatures import SignatureKind
 from tests.rigs import inside
 from tests.rigs.nodes import RecordingDelegate, node, running
+from tests.rigs.pki import Pki
 from tests.rigs.relay import Relay
 from tests.rigs.waiting import WAIT_S, until
 
@@ -181,3 +182,15 @@ async def test_instance_stops_if_another_process_signs_its_leave(pki, caplog):
             await until(lambda: again.id in [each.node_id for each in b.peers()])
             await again.broadcast(b"back")
             await until(lambda: b.stats()["messages_delivered"] == 1)
+
+
+async def test_rejection_by_a_peer_with_our_identity_is_no_conflict(pki):
+    other = Pki("test")
+    cert = other.node("a")
+    quic = QuicConfig.from_pem(cert=cert.cert_pem, key=cert.key_pem, ca=other.ca_pem + pki.ca_pem)
+    watch = RecordingDelegate()
+    async with node(pki, "a") as first, Node(quic, listen="127.0.0.1:0", delegate=watch) as second:
+        joining = asyncio.create_task(second.join([first.address], timeout=WAIT_S))
+        await until(lambda: second.stats()["net_refused_by_peer"])
+        joining.cancel()
+    assert watch.of("identity.conflict") == []
