@@ -1,14 +1,18 @@
 """Prints the installed plumtree-quic's public surface: API, CLI, settings, HTTP and metrics.
 
-    python surface.py > offered-VERSION.txt     (it works in a temporary directory, on 127.0.0.1)
+    python surface.py [CHECKOUT]     (it works in a temporary directory, on 127.0.0.1)
+
+With CHECKOUT, it prints only what the manual there shows. That is how offered-VERSION.txt is made.
 
 Each line is a name and a guarantee. Later versions must keep every `offers` line, and must not add
 a `needs` line, which is something that the caller has to provide, to an existing name.
 """
 
 import asyncio
+import builtins
 import contextlib
 import enum
+import functools
 import importlib
 import inspect
 import io
@@ -16,6 +20,7 @@ import json
 import logging
 import os
 import re
+import sys
 import tempfile
 import types
 import urllib.error
@@ -66,8 +71,6 @@ INTERNAL = re.compile(
     r"|Client\.parts|Fault\.path"
     r"|(RawValue|Written)\.(meant|normalized|note)"
 )
-# Applications receive these from calls, and never construct them.
-RETURNED = re.compile("Blocking(Net|Receipt|Subscription)|Fault|Net")
 SPECIAL = re.compile("__(aenter|aexit|aiter|anext|call|enter|exit|getitem|iter|len|lt|next)__")
 
 # The node settings, each with a typical value.
@@ -88,6 +91,8 @@ INVOCATIONS = (
     "status --state-dir none", "wait healthy --state-dir none --timeout 10ms",
 )  # fmt: skip
 PATHS = ("/", "/healthz", "/readyz", "/metrics", "/status", "/nothing")
+FOR_DEVELOPERS = ("architecture.md", "contributing.md", "evidence.md")
+ABOUT_JSON = re.compile("--json|/status|/healthz|/readyz")
 
 
 # --- Python API -----------------------------------------------------------------------------------
@@ -97,8 +102,11 @@ def describe_modules() -> Iterator[str]:
     first_names: dict[int, str] = {}
     for name, names in MODULES.items():
         module = importlib.import_module(name)
-        for each in names or module.__all__:
-            value, full = getattr(module, each), f"{name}.{each}"
+        values = {each: getattr(module, each) for each in names or module.__all__}
+        aliases = {each for each in values if getattr(values[each], "__name__", each) != each}
+        # Aliases come last, so that a class is described under its own name.
+        for each in sorted(values, key=aliases.__contains__):
+            value, full = values[each], f"{name}.{each}"
             first = first_names.setdefault(id(value), full)
             if first == full:
                 yield from describe_value(f"api/{full}", value)
@@ -128,8 +136,8 @@ def describe_class(name: str, value: type) -> Iterator[str]:
             yield f"{name}.{member.name} offers {member.value!r}"
         return
     is_protocol = getattr(value, "_is_protocol", False)
-    if not is_protocol and not RETURNED.fullmatch(value.__name__):
-        yield from describe_callable(name, value)
+    if not is_protocol:
+        yield from describe_callable(f"{name}()", value)
     for key in sorted({*dir(value), *getattr(value, "__annotations__", ())}):
         is_ours = any(
             key in {**vars(each), **vars(each).get("__annotations__", {})}
@@ -155,7 +163,7 @@ def describe_callable(
 ) -> Iterator[str]:
     if inspect.isasyncgenfunction(function):
         yield f"{name} offers an asynchronous iterator"
-    elif not isinstance(function, type):
+    else:
         is_awaited = inspect.iscoroutinefunction(function)
         yield f"{name} offers a call{' to await' if is_awaited else ''}"
     try:
@@ -173,7 +181,7 @@ def describe_callable(
             yield f"{name} offers to take {each.name} by name"
         if is_user_implemented or each.default is each.empty:
             yield f"{name} needs {each.name}"
-        elif not name.endswith("Config"):  # configuration defaults are listed with the settings
+        elif not name.endswith("Config()"):  # those defaults are listed with the settings
             yield f"{name} offers {each.name}={format_default(each.default)}"
 
 
@@ -294,11 +302,65 @@ async def describe_node() -> list[str]:
         found.append(f"metric/{name} offers a {kind}")
     for name, labels in re.findall(r"^(plumtree_\w+)\{([^}]*)\}", metrics, re.M):
         if not name.endswith(("_bucket", "_info")):
-            found.append(f"metric/{name} offers {labels}")
+            found.append(f"metric/{name}{{{labels.replace(' ', '_')}}} offers a series")
     return found
 
 
-def main() -> None:
+# --- the manual -----------------------------------------------------------------------------------
+
+
+@functools.cache
+def words_in_code(text: str) -> set[str]:
+    """Return the words between backticks, in code blocks, and in the headings of members."""
+    code = re.findall(r"```.*?```|`[^`\n]+`|^#### [^\n]+", text, re.M | re.S)
+    return set(re.findall(r"\w+", " ".join(code)))
+
+
+class Manual:
+    """The pages for users in a checkout."""
+
+    def __init__(self, root: Path) -> None:
+        pages = [root / "README.md", root / "deploy/README.md", *root.glob("docs/*.md")]
+        self._text = "\n".join(
+            each.read_text() for each in pages if each.name not in FOR_DEVELOPERS
+        )
+        api = (root / "docs/api.md").read_text()
+        self._sections = dict(re.findall(r"^### (\w+)\n(.*?)(?=^###? |\Z)", api, re.M | re.S))
+        self._store_api = api.partition("## From `plumtree_quic.store.")[2]
+        paragraphs = self._text.split("\n\n")
+        self._about_json = "\n".join(each for each in paragraphs if ABOUT_JSON.search(each))
+
+    def shows(self, line: str) -> bool:
+        name, _, detail = line.split(maxsplit=2)
+        kind, _, path = name.partition("/")
+        if kind == "api":
+            return self._shows_api(path, detail)
+        if kind in ("counter", "metric", "setting"):
+            word = path.partition("{")[0].rpartition(".")[2]
+            return not {word, re.sub("_(count|sum)$", "", word)}.isdisjoint(
+                words_in_code(self._text)
+            )
+        if kind.startswith("http") and detail.startswith("."):
+            return set(re.findall(r"\w+", detail)) <= words_in_code(self._about_json)
+        return True  # the manual refers to --help for the commands and their options
+
+    def _shows_api(self, path: str, detail: str) -> bool:
+        if base := re.fullmatch(r"to be a (\w+)", detail):
+            return base[1] in self._sections or hasattr(builtins, base[1])
+        parent, _, name = path.rpartition(".")
+        if name.endswith("()"):
+            return self._is_constructed(name.removesuffix("()"))
+        if parent in MODULES or SPECIAL.fullmatch(name):
+            return True
+        return name in words_in_code(self._sections[parent.rpartition(".")[2]])
+
+    def _is_constructed(self, name: str) -> bool:
+        """Whether programs create instances of this class, instead of only receiving them."""
+        is_called = re.search(rf"\b{name}\(", self._text) is not None
+        return is_called or name.endswith("Config") or f"### {name}\n" in self._store_api
+
+
+def main(checkout: str = "") -> None:
     for name in [each for each in os.environ if each.startswith("PLUMTREE_")]:
         del os.environ[name]
     logging.disable(logging.CRITICAL)
@@ -311,8 +373,10 @@ def main() -> None:
             *describe_settings(),
         ]
         lines += asyncio.run(describe_node())
+    if checkout:
+        lines = filter(Manual(Path(checkout)).shows, lines)
     print("\n".join(sorted(set(lines))))
 
 
 if __name__ == "__main__":
-    main()
+    main(*sys.argv[1:])
