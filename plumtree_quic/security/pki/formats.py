@@ -37,10 +37,9 @@ _PARSE_ERRORS = (
 _BEGIN = b"-----BEGIN "
 _END = b"-----END "
 _DASHES = b"-----"
-# The start of PEM or DER in base64, or a BEGIN line that ends with an escaped newline.
-_ENCODED_START = re.compile(
-    rb"\A\W*+(?:LS0tLS1CRUdJTi|MI[A-Za-z0-9+/]{58})|-----BEGIN [A-Z0-9 ]{1,40}-----\\[rn]"
-)
+# A file of only base64, and longer than a checksum. Even the smallest CRL is longer still.
+_ONLY_BASE64 = re.compile(rb"\W*+[A-Za-z0-9+/]{150,}+\W*+")
+_ESCAPED_NEWLINE = re.compile(rb"-----BEGIN [A-Z0-9 ]{1,40}-----\\[rn]")
 _SEQUENCE_TAG = b"\x30"  # every DER structure read here starts with this tag
 _CERTIFICATE_LABELS = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE", "PKCS7", "PKCS12")
 _CRL_LABEL = "X509 CRL"
@@ -235,7 +234,11 @@ def _plain_content(content: bytes, name: str) -> bytes:
     Text outside PEM blocks is ignored, so an encoded CA or CRL would otherwise go unnoticed.
     """
     without_nuls = content.replace(b"\0", b"")  # UTF-16 pads ASCII with NULs
-    if without_nuls.count(_BEGIN) > content.count(_BEGIN) or _ENCODED_START.search(without_nuls):
+    if (
+        without_nuls.count(_BEGIN) > content.count(_BEGIN)
+        or _ONLY_BASE64.fullmatch(b"".join(without_nuls.split()))
+        or _ESCAPED_NEWLINE.search(content)
+    ):
         raise CredentialsError(
             f"{name} is not plain PEM or DER; save it without UTF-16, an extra layer of base64 "
             "or escaped newlines"

@@ -63,6 +63,10 @@ ENCODED_VARIANTS = {
     "in base64 (a Secret's data)": base64.b64encode,
     "in base64 of several lines": base64.encodebytes,
     "in base64 and UTF-16": lambda pem: base64.b64encode(pem).decode().encode("utf-16"),
+    "in base64, after a description": lambda pem: base64.encodebytes(b"Issuer: CN=x\n" + pem),
+    "in base64, with a byte order mark": lambda pem: base64.b64encode(b"\xef\xbb\xbf" + pem),
+    "in UTF-16 and then base64": lambda pem: base64.b64encode(pem.decode().encode("utf-16")),
+    "in base64 twice": lambda pem: base64.b64encode(base64.b64encode(pem)),
     "without BEGIN and END lines": lambda pem: base64.encodebytes(der(pem)),
 }
 
@@ -322,6 +326,13 @@ def test_encoded_crl_is_an_error(tmp_path, name, form):
     (tmp_path / name).write_bytes(ENCODED_VARIANTS[form](pem))
     with pytest.raises(CredentialsError, match=f"{name} is not plain PEM or DER"):
         read_crls(tmp_path)
+
+
+@pytest.mark.parametrize("text", [b"Put the CRLs of every CA here\n", 128 * b"f" + b"\n"])
+def test_note_or_checksum_beside_the_crls_is_not_taken_for_base64(tmp_path, text):
+    (tmp_path / "ca.crl").write_bytes(make_crl(PKI, 1).public_bytes(Encoding.PEM))
+    (tmp_path / "note").write_bytes(text)
+    assert sum(len(file.crls) for file in read_crls(tmp_path)) == 1
 
 
 def test_ca_with_an_ed25519_key_can_revoke():
