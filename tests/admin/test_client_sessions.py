@@ -234,7 +234,7 @@ async def test_client_connections_are_limited(node, tmp_path, monkeypatch, caplo
         reader, writer = await asyncio.open_unix_connection(str(client_socket_path(tmp_path)))
         refusal, _ = await FrameReader(reader, 0).next()
         assert "limit of 1 clients" in refusal["refused"]
-        # Older clients reject this version and quote it. They would crash on a valid one.
+        # A client that checks only the version must not take this for a welcome.
         assert "too many connections" in refusal["version"]
         assert await reader.read() == b""
         writer.close()
