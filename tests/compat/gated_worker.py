@@ -1,4 +1,4 @@
-"""A worker of a `CancelSite`, which runs until it is killed. It uses the API of 0.8.0.
+"""A worker of a `CancelSite`, which runs until it is killed.
 
     python gated_worker.py GATE
 

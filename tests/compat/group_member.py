@@ -1,8 +1,8 @@
-"""One replica of a mixed-version queue group. It uses the API of 0.3.0.
+"""One replica of a mixed-version queue group.
 
     python group_member.py NAME SEED [KEEPERS]     (with the files of a `Site` in this directory)
 
-KEEPERS makes the group durable, which needs 0.4.0. If the file "keyless" exists, it has no key.
+KEEPERS makes the group durable. If the file "keyless" exists, it has no key.
 
 It appends the start and the end of each call to the file "calls", which all replicas share.
 Commands on stdin:
@@ -49,7 +49,7 @@ async def main(name: str, seed: str, keepers: str = "", *, is_keyless: bool) -> 
             if line[0] == "work":
                 work_s = float(line[1])
             else:
-                (group,) = node._lifecycle.groups  # the same in both releases
+                (group,) = node._lifecycle.groups  # the same in both versions
                 stats = node.stats() | {"replicas": group.stats().replicas}
                 print("stats", *(stats[counter] for counter in line[1:]), flush=True)
 

@@ -1,6 +1,6 @@
-"""A publisher with a store, which is a keeper from 0.4.0 on. It uses the API of 0.1.0.
+"""A publisher with a store, which keeps its own messages for durable groups.
 
-    python keeper_member.py POLICY      (a file, or "-"; with the files of a `Site` named "web")
+    python keeper_member.py     (with the files of a `Site` that has the node "web")
 
 Commands on stdin:
 
@@ -16,12 +16,12 @@ import sys
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig, StorageConfig
 
 
-async def main(policy: str) -> None:
+async def main() -> None:
     loop, lines = asyncio.get_running_loop(), asyncio.StreamReader()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
     config = PlumtreeConfig.lan(max_message_size=1 << 20, storage=StorageConfig(enabled=True))
     quic = QuicConfig("web.crt", "web.key", "ca.crt")
-    options = {"state_dir": "state", "policy": None if policy == "-" else policy}
+    options = {"state_dir": "state", "policy": "policy.toml"}
     async with Node(quic, config, listen="127.0.0.1:0", **options) as node:
         print("at", node.address, flush=True)
         while line := (await lines.readline()).decode().split():
@@ -34,4 +34,4 @@ async def main(policy: str) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(main(*sys.argv[1:]))
+    asyncio.run(main())

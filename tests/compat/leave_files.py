@@ -56,10 +56,8 @@ async def generate(target: Path, scratch: Path) -> None:
                 acknowledged.append(str(message.id))
         peers = {str(each.id): each.address for each in (ann, ben)}
     target.mkdir(parents=True)
-    for name in ("messages.db", "epoch", "peers"):
+    for name in ("messages.db", "epoch", "peers", "cluster-id"):
         shutil.copyfile(state / name, target / name)
-    if (state / "cluster-id").exists():  # releases before 0.7.0 do not write it
-        shutil.copyfile(state / "cluster-id", target / "cluster-id")
     expected = {"messages": published, "acknowledged": acknowledged, "peers": peers}
     (target / "expected.json").write_text(json.dumps(expected, indent=1) + "\n")
 

@@ -1,6 +1,6 @@
 """Generates the state directory of a stopped node that has topic keys and shared maps.
 
-    python leave_private_files.py DIRECTORY     (with release 0.3.0 or later on PYTHONPATH)
+    python leave_private_files.py DIRECTORY     (with the released package on PYTHONPATH)
 
 No private key is kept. The store's topic keys protect nothing but the constants below.
 """

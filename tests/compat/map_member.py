@@ -1,4 +1,4 @@
-"""One process with a copy of a shared map. It runs on release 0.3.0 and later.
+"""One process with a copy of a shared map.
 
     python map_member.py NAME MAP
 
@@ -8,7 +8,7 @@ It prints its address, and keeps its files in the directory NAME. Commands on st
     put KEY VALUE      write a value
     delete KEY         delete a key
     await KEY=VALUE... wait until the map has exactly these values
-    authors            print each key's author (not in 0.3.0)
+    authors            print each key's author
     stop_comparing     from now on, learn only from broadcasts
     health             print the health status
 """

@@ -1,20 +1,18 @@
-"""One process of a mixed-version cluster. It uses the API of 0.1.0, plus headers if available.
+"""One process of a mixed-version cluster.
 
     python member.py NAME [SEED]        (with ca/ in the working directory)
 
-It prints its address, every stored or received message, and every failed member. NAME#INSTANCE
-shares the certificate of NAME, which 0.1.0 does not support. Commands on stdin:
+It prints its address, and every stored or received message. Commands on stdin:
 
     publish WORD  broadcast the word in every form
     request       send a request to every other member
-    health        print this node's health
-    groups        print each link's key exchange group (since 0.3.0)
+    groups        print each link's key exchange group
 
 At EOF it leaves the cluster, and prints "ok" or the error counters that are not 0.
 """
 
 import asyncio
-import inspect
+import logging
 import sys
 from pathlib import Path
 
@@ -28,9 +26,8 @@ from plumtree_quic import (
 )
 
 TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
-# Headers exist since 0.2.0. Padding of "h" means that the origin sent headers.
+# Padding of "h" means that the origin sent headers.
 HEADERS = {"content-type": "text/plain"}
-SUPPORTS_HEADERS = "headers" in inspect.signature(Node.broadcast).parameters
 # The padding length for each way that a message can travel: alone in a bundle, batched, with a
 # trace, with headers, compressed, and in chunks.
 FORMS = {
@@ -64,34 +61,28 @@ class Responder(Delegate):
     def on_request(self, sender: object, payload: bytes) -> bytes:
         return payload.upper()
 
-    def on_member_failed(self, node_id: object) -> None:
-        emit("failed", node_id.name)
-
 
 async def listen(node: Node) -> None:
     async for message in node.subscribe(since=0, own=True):
         label, _, padding = message.payload.partition(b"|")
         form = label.decode().split()[1]
         is_intact = len(padding) == FORMS[form] and (message.trace == TRACE) == (form == "traced")
-        if SUPPORTS_HEADERS:
-            is_intact &= message.headers == (HEADERS if padding[:1] == b"h" else {})
+        is_intact &= message.headers == (HEADERS if padding[:1] == b"h" else {})
         emit("has" if is_intact else "damaged", message.origin.name, label.decode())
 
 
 async def publish(node: Node, word: str, form: str) -> None:
-    has_headers = SUPPORTS_HEADERS and form in ("headers", "chunked")
-    options = {"headers": HEADERS} if has_headers else {}
+    has_headers = form in ("headers", "chunked")
+    headers = HEADERS if has_headers else None
     padding = (b"h" if has_headers else b"x") * FORMS[form]
     trace = TRACE if form == "traced" else None
-    await node.broadcast(f"{word} {form}|".encode() + padding, trace=trace, **options)
+    await node.broadcast(f"{word} {form}|".encode() + padding, trace=trace, headers=headers)
 
 
 async def run_commands(node: Node, lines: asyncio.StreamReader) -> None:
     while line := (await lines.readline()).decode().split():
         if line[0] == "publish":
             await asyncio.gather(*(publish(node, line[1], form) for form in FORMS))
-        if line[0] == "health":
-            emit("health", *node.health().reasons)
         for peer in node.peers() if line[0] == "groups" else ():
             emit("group", peer.node_id.name, peer.key_exchange)
         for each in node.members() if line[0] == "request" else ():
@@ -108,13 +99,12 @@ async def main(name: str, *seeds: str) -> None:
         storage=StorageConfig(enabled=True),
         compression=CompressionConfig(enabled=name in "ad"),
     )
-    identity, _, instance = name.partition("#")
-    options = {"instance": instance} if instance else {}
-    state, quic = Path(name), QuicConfig(f"ca/{identity}.crt", f"ca/{identity}.key", "ca/ca.crt")
+    state = Path(name)
+    quic = QuicConfig(f"ca/{name}.crt", f"ca/{name}.key", "ca/ca.crt")
     state.mkdir(exist_ok=True)
     address_file = state / "address"
     address = address_file.read_text() if address_file.exists() else "127.0.0.1:0"
-    options |= {"listen": address, "state_dir": state, "delegate": Responder()}
+    options = {"listen": address, "state_dir": state, "delegate": Responder()}
     async with Node(quic, config, **options) as node:
         address_file.write_text(node.address)
         listening = asyncio.create_task(listen(node))
@@ -128,7 +118,5 @@ async def main(name: str, *seeds: str) -> None:
 
 
 if __name__ == "__main__":
-    import logging
-
     logging.basicConfig(format="E %(asctime)s " + sys.argv[1] + " %(message)s", level=30)
     asyncio.run(main(*sys.argv[1:]))

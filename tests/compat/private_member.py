@@ -1,12 +1,12 @@
-"""One process of a cluster with private topics. It uses only the API of 0.1.0 unless it publishes.
+"""One process of a cluster with private topics.
 
-    python private_member.py NAME POLICY [SEED]     (POLICY is a file, or "-" for none)
+    python private_member.py NAME [SEED]     (with the files of a `Site` in this directory)
 
 It prints its address, and the origin, hop count, size and start of every stored or received
 message. Everything that arrives on its streams is copied to NAME/frames. Commands on stdin:
 
     publish TOPIC SIZE WORD   broadcast the word, repeated, with the word as a header too
-    say TOPIC WORD            broadcast the word, as 0.1.0 can
+    say TOPIC WORD            broadcast the word once
     ignore NAME               ignore the bundles that this peer sends or announces
     health                    print the health status
     stats NAME...             print these counters
@@ -52,7 +52,7 @@ async def listen(node: Node) -> None:
         emit("has", message.origin.name, message.hops, len(message.payload), text)
 
 
-async def main(name: str, policy: str, *seeds: str) -> None:
+async def main(name: str, *seeds: str) -> None:
     loop, lines = asyncio.get_running_loop(), asyncio.StreamReader()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
     state = Path(name)
@@ -61,7 +61,7 @@ async def main(name: str, policy: str, *seeds: str) -> None:
     record_frames(state / "frames")
     config = PlumtreeConfig.lan(max_message_size=1 << 20, storage=StorageConfig(enabled=True))
     quic = QuicConfig(f"{name}.crt", f"{name}.key", "ca.crt")
-    options = {"state_dir": state, "policy": None if policy == "-" else policy}
+    options = {"state_dir": state, "policy": "policy.toml"}
     async with Node(quic, config, listen="127.0.0.1:0", **options) as node:
         if seeds:
             await node.join(seeds)

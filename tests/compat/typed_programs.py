@@ -371,15 +371,7 @@ INTENDED = {
     "list or tuple": lambda: model(list[int] | tuple[int, ...])(value=(1,)),
     "keys of two types": lambda: model(dict[int | str, int])(value={1: 1, "a": 2}),
 }
-# In 0.3.0, their own types could not read these.
-CORRECTED_IN_0_4_0 = {
-    "infinity that arrives",
-    "serialization alias",
-    "computed field, forbid",
-    "computed infinity, forbid",
-}
-# Their types compute the lost field again. 0.6.0 rejected these, and earlier releases sent a mask
-# or null. Each has the payload that is sent now.
+# Their types compute the lost field again. Each has the payload that is sent.
 RECOMPUTED = {
     "computed secret": (lambda: computing(SecretStr, SecretStr("a"))(), '{"note":null}'),
     "computed model with a secret": (
