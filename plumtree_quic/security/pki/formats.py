@@ -39,6 +39,8 @@ _END = b"-----END "
 _DASHES = b"-----"
 # A file of only base64, and longer than a checksum. Even the smallest CRL is longer still.
 _ONLY_BASE64 = re.compile(rb"\W*+[A-Za-z0-9+/]{150,}+\W*+")
+# `cfssl gencrl` writes DER in base64, without BEGIN and END lines.
+_CFSSL_CRL = re.compile(rb"MI[A-Za-z0-9+/]{150,}+=*\s*")
 _ESCAPED_NEWLINE = re.compile(rb"-----BEGIN [A-Z0-9 ]{1,40}-----\\[rn]")
 _SEQUENCE_TAG = b"\x30"  # every DER structure read here starts with this tag
 _CERTIFICATE_LABELS = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE", "PKCS7", "PKCS12")
@@ -202,8 +204,11 @@ def extract_crls(content: bytes, name: str) -> list[bytes]:
     counts as a damaged CRL, and so does non-PEM text in a file with a suffix such as ``.crl``.
 
     Raises:
-        CredentialsError: The file is PEM or DER in another encoding, such as UTF-16.
+        CredentialsError: The file is in another encoding, such as UTF-16.
     """
+    with contextlib.suppress(binascii.Error):
+        if _CFSSL_CRL.fullmatch(content):
+            return [base64.b64decode(content)]
     content = _plain_content(content, name)
     if _BEGIN in content:
         return [block.content for block in _pem_blocks(content) if block.label == _CRL_LABEL]

@@ -328,6 +328,19 @@ def test_encoded_crl_is_an_error(tmp_path, name, form):
         read_crls(tmp_path)
 
 
+def test_crl_in_the_format_of_cfssl_is_read_unless_it_is_truncated(tmp_path):
+    line = base64.b64encode(make_crl(PKI, 7).public_bytes(Encoding.DER))
+    path = tmp_path / "revoked"
+    path.write_bytes(line + b"\r\n")
+    (file,) = read_crls(path)
+    assert [set(each.serials) for each in file.crls] == [{7}]
+    path.write_bytes(line[:-4])
+    assert read_crls(path)[0].is_damaged
+    path.write_bytes(line[:-5])
+    with pytest.raises(CredentialsError, match="is not plain PEM or DER"):
+        read_crls(path)
+
+
 @pytest.mark.parametrize("text", [b"Put the CRLs of every CA here\n", 128 * b"f" + b"\n"])
 def test_note_or_checksum_beside_the_crls_is_not_taken_for_base64(tmp_path, text):
     (tmp_path / "ca.crl").write_bytes(make_crl(PKI, 1).public_bytes(Encoding.PEM))
