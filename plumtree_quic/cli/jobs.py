@@ -109,7 +109,8 @@ def _read(
 def _row(
     job: JobInfo, directory: Path, now: float, content: Message | str | None
 ) -> dict[str, Any]:
-    age_s = None if job.published_at is None else round(max(0.0, now - job.published_at), 3)
+    assert job.published_at is not None
+    age_s = round(max(0.0, now - job.published_at), 3)
     row = {"id": str(job.id), "topic": job.topic, "state_dir": str(directory), "age_s": age_s}
     if isinstance(content, Message):
         payload = base64.b64encode(content.payload).decode()
@@ -118,7 +119,7 @@ def _row(
 
 
 def _text(row: dict[str, Any], content: Message | str | None) -> str:
-    age = "unknown" if row["age_s"] is None else format_remaining(row["age_s"])
+    age = format_remaining(row["age_s"])
     text = escape(f"{row['id']} [{row['topic']}] age {age}")
     if isinstance(content, Message):
         headers = escape(json.dumps(row["headers"], ensure_ascii=False))

@@ -187,9 +187,9 @@ def _summary(
         "preset": run.preset,
         "holds": outcome.passed,
         "violation": outcome.violation,
-        "missed": [metric.name for metric in outcome.metrics if not metric.passed],
+        "missed": [metric.label for metric in outcome.metrics if not metric.passed],
         "figures": {
-            metric.name: metric.value if math.isfinite(metric.value) else None
+            metric.label: metric.value if math.isfinite(metric.value) else None
             for metric in outcome.metrics
         },
         "virtual_s": round(virtual_s, 3),

@@ -128,7 +128,7 @@ async def test_long_lists_cross_the_sockets(pki, tmp_path, client, monkeypatch, 
             return jobs
 
         async def discard(_group, ids):
-            assert ids == [str(job.id) for job in jobs]
+            assert ids == [f"{node.id}/1/{job.id.seq}" for job in jobs]
             return len(ids)
 
         monkeypatch.setattr(node, "failed", failed)

@@ -227,7 +227,7 @@ def test_fifo_subscribe_reports_gaps_without_counting_them(monkeypatch, capsys):
 
 @pytest.mark.parametrize(
     ("options", "sent"),
-    [((), None), (("a.*",), "a.*"), (("a.*", "b"), ("a.*", "b"))],
+    [((), None), (("a.*",), ("a.*",)), (("a.*", "b"), ("a.*", "b"))],
     ids=["all", "one", "two"],
 )
 def test_topic_may_be_repeated(monkeypatch, options, sent):

@@ -248,6 +248,7 @@ def sample(at, delivered, within_5_ms, dropped=0):
     return {
         "node_id": "spiffe://t/node/a", "address": "x:1", "health": "degraded",
         "reasons": ["few [links]"], "peers": [], "members": {"alive": 1}, "at": at,
+        "not_ready": [], "engine": {"name": "aioquic"},
         "stats": {**stats, "messages_delivered": delivered, "certificate_not_after": 0},
         "latency": [[0.005, within_5_ms], [0.1, delivered], [None, delivered]],
         "losses": [loss] if dropped else [],
@@ -266,6 +267,7 @@ def test_top_shows_health_reasons_and_growing_losses(capsys):
 
     name = f"spiffe://t/node/{'long-' * 20}13"
     link = {"node_id": name, "zone": "z", "address": "x:1", "eager": True, "rtt_ms": 1.0}
+    link |= {"undialable": "", "key_exchange": ""}
     last = {**sample(1.0, 0, 0, 5), "peers": [link]}
     Console(width=80).print(render_screen(sample(0.0, 0, 0, 2), last, 9))
     out = capsys.readouterr().out

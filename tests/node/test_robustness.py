@@ -8,7 +8,16 @@ import time
 
 import pytest
 
-from plumtree_quic import ConfigError, Delegate, HealthStatus, LinkError, Node, NodeClosed, wire
+from plumtree_quic import (
+    ConfigError,
+    Delegate,
+    HealthStatus,
+    LinkError,
+    Node,
+    NodeClosed,
+    NoHandler,
+    wire,
+)
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.net.interface import LinkDown
@@ -84,7 +93,7 @@ async def test_body_that_validate_cannot_open_is_rejected(pki, monkeypatch):
 @virtual
 async def test_unhandled_request_is_not_counted_as_a_delegate_error(pki):
     async with cluster(pki, "ab", delegates={"b": Delegate()}) as (a, b):
-        with pytest.raises(TimeoutError):
+        with pytest.raises(NoHandler):
             await a.request(b.id, b"anybody?", timeout=0.3)
         assert b.stats()["delegate_errors"] == 0
         assert not inside.direct(a)._pending

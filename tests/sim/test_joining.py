@@ -79,15 +79,15 @@ def test_simultaneous_joins_stay_within_all_bounds(preset, nodes):
     run = ScenarioRun(nodes=nodes, seed=1, preset=preset)
     outcome = run_scenario(SCENARIOS["bootstrap"], run)
     assert outcome.passed, outcome
-    metrics = {each.name: each for each in outcome.metrics}
-    assert metrics["all know all after"].value <= 5.0
-    assert 0 < metrics["a seed sends per joiner"].value <= 200
-    assert 5 < metrics["a seed sends one joiner, most"].value <= 200
-    assert metrics["overlay links, most"].bound == {
+    metrics = {each.label: each for each in outcome.metrics}
+    assert metrics["time to converge"].value <= 5.0
+    assert 0 < metrics["seed traffic per joiner"].value <= 200
+    assert 5 < metrics["seed traffic to one joiner, max"].value <= 200
+    assert metrics["overlay links, max"].bound == {
         "lan": 36, "wan": 42, "large_cluster": 54
     }[preset]  # fmt: skip
     # No join link remains, and each node is linked only to its neighbors.
-    assert metrics["links per node, most"].value <= metrics["overlay links, most"].bound / 3
+    assert metrics["links per node, max"].value <= metrics["overlay links, max"].bound / 3
     assert all(not host.core.link_counts()[1] for host in run.cluster.hosts.values())
 
 

@@ -19,7 +19,7 @@ from tests.rigs.marks import rest_slow
 
 
 def metrics(outcome):
-    return {each.name: each.value for each in outcome.metrics}
+    return {each.label: each.value for each in outcome.metrics}
 
 
 @pytest.mark.slow
@@ -30,8 +30,8 @@ def test_stable_scenario_delivers_once_and_nearly_as_fast_as_flooding():
     values = metrics(outcome)
     assert values["reliability"] == 100.0
     assert values["rmr"] <= 0.02
-    assert values["last delivery, median"] <= 1.5 * values["last delivery of flooding"]
-    assert values["links per node, most"] <= 12
+    assert values["last delivery, median"] <= 1.5 * values["last delivery with flooding"]
+    assert values["links per node, max"] <= 12
     assert len(outcome.curves["redundancy of each message"]) == 70
 
 

@@ -22,7 +22,8 @@ from tests.rigs.outboxes import JOBS, Publishers, publish, store_files
 from tests.rigs.site import ALLOW_ALL
 from tests.rigs.waiting import until
 
-STORED = sorted((Path(__file__).parents[2] / "compat").glob("stored-*"))
+COMPAT = Path(__file__).parents[2] / "compat"
+STORED = sorted(store.parent for store in COMPAT.glob("stored-*/messages.db"))
 HAS_JOBS = "has pending or failed jobs"
 UNREADABLE = "cannot read"
 BILLING_READS = '[[allow]]\nidentities = ["/node/billing"]\nmay = ["read"]\n'

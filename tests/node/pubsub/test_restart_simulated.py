@@ -161,9 +161,7 @@ def test_leave_waits_for_a_member_that_has_just_restarted(count, pause_s):
     assert run_in_virtual_time(roll()) == count
 
 
-def test_confirmed_messages_are_not_queried_again_with_a_v1_1_peer():
-    """A 1.1 peer would not reply, so each `leave` in a rolling update would take seconds."""
-
+def test_confirmed_messages_are_queried_again_for_a_peer_that_has_restarted():
     async def restart():
         async with testing.cluster(2) as net:
             first, second = net
@@ -172,13 +170,10 @@ def test_confirmed_messages_are_not_queried_again_with_a_v1_1_peer():
             await leave(second)
             async with net.node(second.id.name) as successor:
                 await successor.ready()
-                tracker, is_done = inside.core(first).tracker, []
-                for is_current in (True, False):
-                    tracker.flow.peers_speak_v1_2 = is_current
-                    is_done.append(tracker.query_all(0.5, time.monotonic())[0].is_done)
-        return is_done
+                query, _ = inside.core(first).tracker.query_all(0.5, time.monotonic())
+                return query.is_done
 
-    assert run_in_virtual_time(restart()) == [False, True]
+    assert run_in_virtual_time(restart()) is False
 
 
 @pytest.mark.parametrize("is_restarted", [True, False])

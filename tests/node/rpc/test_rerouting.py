@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from plumtree_quic import NodeClosed, PlumtreeConfig, PlumtreeError
+from plumtree_quic import NodeClosed, PlumtreeConfig, PlumtreeError, RemoteError
 from plumtree_quic.messages.direct import DirectKind
 from plumtree_quic.node.rpc import rerouting
 from plumtree_quic.node.rpc.transport import RpcTransport
@@ -176,8 +176,8 @@ def test_member_that_keeps_raising_does_not_empty_a_short_queue():
 def test_one_timeout_and_one_exception_do_not_make_a_member_unhealthy():
     async def test(shop):
         busy, free = shop.servers
-        for payload in (b"5", b"not a number"):
-            with pytest.raises(TimeoutError):
+        for payload, error in ((b"5", TimeoutError), (b"not a number", RemoteError)):
+            with pytest.raises(error):
                 await shop.caller.request_any(payload, handler="work", among=[free.id], timeout=0.1)
         await shop.occupy(busy, 600)
         assert (await shop.ask(timeout=0.5))[0] == free.id
