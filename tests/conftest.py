@@ -3,6 +3,7 @@
 With PLUMTREE_NO_SKIPS set, a skipped test fails.
 """
 
+import asyncio
 import gc
 import os
 import signal
@@ -72,13 +73,27 @@ class OnUvloop:
         items[:] = filter(is_async_test, items)
 
 
+def start_tasks_eagerly():
+    """Give every new event loop of this process the eager task factory, in virtual time too."""
+    initialize = asyncio.BaseEventLoop.__init__
+
+    def initialize_eager(loop):
+        initialize(loop)
+        loop.set_task_factory(asyncio.eager_task_factory)
+
+    asyncio.BaseEventLoop.__init__ = initialize_eager
+
+
 def pytest_addoption(parser):
     parser.addoption("--uvloop", action="store_true", help="run only the async tests, on uvloop")
+    parser.addoption("--eager", action="store_true", help="start tasks eagerly (Python 3.12+)")
 
 
 def pytest_configure(config):
     if config.getoption("uvloop"):
         config.pluginmanager.register(OnUvloop())
+    if config.getoption("eager"):
+        start_tasks_eagerly()
     config.addinivalue_line(
         "markers", "threat(category): backs the threat model; see .site/evidence.py for categories"
     )

@@ -7,35 +7,17 @@ from collections.abc import Awaitable, Callable
 from typing import cast
 
 from plumtree_quic.api.message import Message
-from plumtree_quic.concurrency.user_code import name_of
+from plumtree_quic.concurrency.user_code import current_call, name_of
 from plumtree_quic.errors import GiveUp, TimedOut
 
 # A canceled call is canceled again after this long, because its cleanup can hang on the same cause.
 CLEANUP_TIMEOUT_S = 5.0
 
 
-class _Canceler:
-    """Cancels the current task after `timeout_s`, and keeps doing so until `close`."""
-
-    def __init__(self, timeout_s: float) -> None:
-        import asyncio
-
-        task = asyncio.current_task()
-        assert task is not None
-        self.count = 0
-        self._task = task
-        self._timer = task.get_loop().call_later(timeout_s, self._cancel)
-
-    def _cancel(self) -> None:
-        self.count += 1
-        self._task.cancel()
-        self._timer = self._task.get_loop().call_later(CLEANUP_TIMEOUT_S, self._cancel)
-
-    def close(self) -> None:
-        """Withdraw these cancellation requests, but not those of a shutdown."""
-        self._timer.cancel()
-        for _ in range(self.count):
-            self._task.uncancel()
+def _was_interrupted(cancel_count: int) -> bool:
+    """Return whether a cancellation has reached the call, and not just found it ready to go on."""
+    call = current_call.get() if cancel_count else None
+    return cancel_count > (0 if call is None else call.deferred_cancels)
 
 
 def with_timeout(
@@ -50,19 +32,22 @@ def with_timeout(
         return function
     import asyncio
 
+    from plumtree_quic.concurrency.canceler import Canceler
+
     text = f"the call did not finish within its timeout of {timeout_s:g} s"
 
     async def call(message: Message) -> None:
-        canceler = _Canceler(timeout_s)
+        canceler = Canceler(repeat_s=CLEANUP_TIMEOUT_S)
+        canceler.start(timeout_s)
         try:
             await cast("Awaitable[object]", function(message))
         except (Exception, asyncio.CancelledError, BaseExceptionGroup) as error:
-            if not canceler.count or isinstance(error, GiveUp):
+            if not _was_interrupted(canceler.count) or isinstance(error, GiveUp):
                 raise
             raise TimedOut(text) from error  # the cause shows where the call was waiting
         finally:
             canceler.close()
-        if canceler.count:
+        if _was_interrupted(canceler.count):
             raise TimedOut(text)
 
     # Spans are named after the function. A partial has no name for `functools.wraps` to copy.

@@ -8,6 +8,7 @@ from typing import Any, Generic, TypeVar
 
 import attrs
 
+from plumtree_quic.concurrency.tasks import spawn
 from plumtree_quic.concurrency.waiters import Waiters
 
 logger = logging.getLogger("plumtree_quic")
@@ -49,8 +50,7 @@ class WorkerPool(Generic[_T]):
 
     def start(self, token: Any, job: _T) -> None:
         """Start a job now, even if the pool is paused or stopped."""
-        # Bypass the loop's task factory: an eager one would call the subscriber right here.
-        task = asyncio.Task(self._process(job), context=self._context())
+        task = spawn(self._process(job), context=self._context())
         self.tasks[task] = token
         task.add_done_callback(self._on_done)
 

@@ -207,7 +207,7 @@ async def _run(
     stdio: _StdioOptions,
     maps: tuple[str, ...],
 ) -> None:
-    node = Node.from_settings(settings, join=True, delegate=_ReloadLogger(), tracer=tracer)
+    node = Node.from_settings(settings, delegate=_ReloadLogger(), tracer=tracer)
     for name in maps:
         node.shared_map(name)
     seeds = settings.node.seeds

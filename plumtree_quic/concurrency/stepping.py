@@ -1,17 +1,19 @@
-"""Drives a user coroutine in its own `contextvars` context, and detects when it blocks the loop.
+"""Drives a user coroutine in its own `contextvars` context, and measures each of its steps.
 
 Creating a task per call would also isolate the context, but costs two loop iterations per message.
 """
 
 import asyncio
+import inspect
 import time
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextvars import Context
 from types import CoroutineType
 from typing import Any, cast
 
 import attrs
 
+from plumtree_quic.concurrency.step_budget import BUDGET_S, CARRY_OVER_S, StepBudget, budget_of
 from plumtree_quic.concurrency.user_code import CallOutcome, call, check_signal, current_call
 
 BLOCKING_THRESHOLD_S = 0.5
@@ -24,36 +26,61 @@ class Stepper:
 
     `on_blocked` is called with the duration of each step (from one `await` to the next) that
     exceeds BLOCKING_THRESHOLD_S. `task` is the awaiting task, if the caller has it at hand.
-    With `returns_signals`, the caller gets a signal's own exception, and must stop the program.
+    Each step waits for its turn in the loop's `StepBudget`.
+
+    `is_main` is for the program's main task, which never waits for a turn. The caller then gets a
+    signal's own exception, and must stop the program.
     """
 
     _awaitable: Awaitable[object]
     _context: Context
     _on_blocked: Callable[[float], None]
-    _task: asyncio.Future[Any] | None = None
-    _returns_signals: bool = False
+    _task: asyncio.Task[Any] | None = None
+    _is_main: bool = False
 
     def __await__(self) -> Generator[Any, Any, CallOutcome]:
         awaitable = self._awaitable
         coro = awaitable if type(awaitable) is CoroutineType else _await(awaitable)
         run = self._context.run
         user_call = self._context[current_call]
+        task = self._task or asyncio.current_task()
         assert user_call is not None
-        user_call.task_id = id(self._task or asyncio.current_task())
+        assert task is not None
+        user_call.task_id = task_id = id(task)
+        budget = StepBudget() if self._is_main else budget_of(task.get_loop())
         error: BaseException | None = None
         while True:
+            if (budget.waiting or budget.spent_s > BUDGET_S) and budget.task_id != task_id:
+                try:
+                    user_call.deferred_cancels = yield from _wait_for_turn(budget, coro).__await__()
+                except GeneratorExit:
+                    run(coro.close)
+                    raise
+                except asyncio.CancelledError as canceled:
+                    error = canceled
+                cancelling = task.cancelling() - user_call.deferred_cancels
             started_at = time.monotonic()
             try:
                 yielded = run(coro.send, None) if error is None else run(coro.throw, error)
             except StopIteration as stop:
                 return stop.value, None
             except BaseException as raised:
-                return None, raised if self._returns_signals else check_signal(raised)
+                return None, raised if self._is_main else check_signal(raised)
             finally:
                 error = None  # its traceback may now refer to this frame; see user_code.py
                 elapsed_s = time.monotonic() - started_at
-                if elapsed_s > BLOCKING_THRESHOLD_S:
-                    self._on_blocked(elapsed_s)
+                budget.task_id = task_id
+                budget.spent_s += elapsed_s
+                if budget.spent_s > CARRY_OVER_S:
+                    budget.schedule_renewal()
+                    if elapsed_s > BLOCKING_THRESHOLD_S:
+                        self._on_blocked(elapsed_s)
+            if user_call.deferred_cancels:
+                user_call.deferred_cancels = 0
+                # A timeout has withdrawn its request if the step has left its block.
+                if task.cancelling() > cancelling:
+                    task.uncancel()
+                    task.cancel()
             try:
                 yield yielded
             except GeneratorExit:
@@ -63,18 +90,34 @@ class Stepper:
                 error = thrown
 
 
-async def call_async(
-    context: Context,
-    on_blocked: Callable[[float], None],
-    function: Callable[..., Any],
-    *args: object,
-) -> CallOutcome:
-    """Call `function` on the event loop, and await its result. Signals are returned too."""
+async def _wait_for_turn(budget: StepBudget, coro: Coroutine[Any, Any, object]) -> int:
+    """Wait until `coro` may take a step, and return how often its task was canceled meanwhile.
+
+    What the call was waiting for has already happened, so a cancellation must come after the step.
+    Otherwise, a timeout would fail a query that had finished in time. Only a call that has yet to
+    start is canceled at once.
+    """
+    cancels = 0
+    try:
+        while True:
+            try:
+                await budget.wait(coro)
+                return cancels
+            except asyncio.CancelledError:
+                if inspect.getcoroutinestate(coro) == inspect.CORO_CREATED:
+                    raise
+                cancels += 1
+    finally:
+        budget.leave(coro)
+
+
+async def call_main(context: Context, function: Callable[..., Any], *args: object) -> CallOutcome:
+    """Call the program's main `function`, and await its result. Signals are returned too."""
     awaitable, error = call(context, function, *args)
     if error is not None:
         return None, error
     return await Stepper(
-        cast("Awaitable[object]", awaitable), context, on_blocked, returns_signals=True
+        cast("Awaitable[object]", awaitable), context, lambda _: None, is_main=True
     )
 
 

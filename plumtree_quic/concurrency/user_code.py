@@ -40,6 +40,7 @@ class UserCall:
     """Identifies one call of a user function."""
 
     task_id = 0  # id() of the awaiting task; storing the task itself would create a cycle
+    deferred_cancels = 0  # how often the task was canceled while this step waited for its turn
 
 
 current_call: ContextVar[UserCall | None] = ContextVar("current_call", default=None)

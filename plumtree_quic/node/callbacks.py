@@ -13,6 +13,7 @@ from types import CodeType, FunctionType
 from plumtree_quic.api.delegate import Delegate
 from plumtree_quic.api.failures import Failures
 from plumtree_quic.api.message import Message
+from plumtree_quic.concurrency.tasks import call_deferring_tasks
 from plumtree_quic.concurrency.user_code import signature_of
 from plumtree_quic.config.arguments import check_bytes
 from plumtree_quic.errors import ConfigError, MessageTooLarge, RejectedPayload, quote
@@ -91,7 +92,8 @@ class Callbacks:
         return DirectKind.REPLY, reply
 
     def _run(self, name: str, *args: object) -> object:
-        result = self.context.copy().run(getattr(self._delegate, name), *args)
+        # The driver is in the middle of an update, which the callback's tasks must not reenter.
+        result = call_deferring_tasks(self.context.copy().run, getattr(self._delegate, name), *args)
         if result is not None and asyncio.iscoroutine(result):
             result.close()
             raise TypeError("the callback returned a coroutine, but callbacks are never awaited")

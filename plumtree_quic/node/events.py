@@ -3,8 +3,9 @@
 import logging
 import time
 from collections import Counter, deque
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path
+from weakref import WeakSet
 
 import attrs
 
@@ -64,6 +65,51 @@ _LOGGED_EVENTS = {
 }
 
 
+@attrs.define(eq=False, repr=False)
+class EventIterator(AsyncIterator[ClusterEvent]):
+    """The result of `Node.events`. Unlike an async generator, it outlasts a canceled read.
+
+    Args:
+        attach: called by the first read, to start the events.
+    """
+
+    _attach: "Callable[[EventIterator], None] | None"
+    _queue: deque[ClusterEvent] = attrs.field(factory=lambda: deque(maxlen=MAX_BUFFERED_EVENTS))
+    _waiters: Waiters = attrs.field(factory=Waiters)
+    _has_ended: bool = False
+    _error: PlumtreeError | None = None
+
+    async def __anext__(self) -> ClusterEvent:
+        if self._attach is not None:
+            self._attach(self)
+            self._attach = None
+        while not (self._queue or self._has_ended):
+            await self._waiters.wait()
+        if self._queue:
+            return self._queue.popleft()
+        error = self._error
+        self._error = None
+        raise StopAsyncIteration if error is None else error.with_traceback(None)
+
+    async def aclose(self) -> None:
+        """End the iteration, and discard the unread events."""
+        self._attach = None
+        self._queue.clear()
+        self._error = None
+        self._end(None)
+
+    def _put(self, event: ClusterEvent) -> None:
+        if not self._has_ended:
+            self._queue.append(event)
+            self._waiters.wake()
+
+    def _end(self, error: PlumtreeError | None) -> None:
+        if not self._has_ended:
+            self._has_ended = True
+            self._error = error
+            self._waiters.wake()
+
+
 class Events:
     """A node's event dispatcher. Raises ConfigError if `security_log` cannot be written."""
 
@@ -79,11 +125,8 @@ class Events:
             )
         # Event counts, keyed by Delegate method name.
         self._counts: Counter[str] = Counter()
-        # One queue per `Node.events` iterator.
-        self._queues: list[deque[ClusterEvent]] = []
-        self._waiters = Waiters()
-        self._is_closed = False
-        self._error: PlumtreeError | None = None
+        # An iterator that the application drops removes itself.
+        self._iterators: WeakSet[EventIterator] = WeakSet()
 
     def emit(self, kind: str, node_id: NodeId | None, record: Record | None = None) -> None:
         """Emit an event about a member.
@@ -95,7 +138,7 @@ class Events:
             event, level, text = _LOGGED_EVENTS[kind]
             members_logger.log(level, text, node_id, extra={"event": event, "peer": node_id})
         self._callbacks.call(kind, node_id)
-        if self._queues:
+        if self._iterators:
             detail = {} if record is None else {"data": wire.read_data(record.meta)}
             self._enqueue(kind, node_id, detail)
 
@@ -161,34 +204,19 @@ class Events:
 
     def reset(self) -> None:
         """Reset the state for a restart of the node."""
-        self._is_closed = False
-        self._error = None
-        self._queues = []
-        self._waiters = Waiters()
         self._counts.clear()
         self._callbacks.errors = 0
 
     def close(self, error: PlumtreeError | None) -> None:
         """Flush the security log, and end all `Node.events` iterators with `error`, if set."""
         self._audit.flush(time.monotonic(), is_final=True)
-        self._is_closed = True
-        self._error = error
-        self._waiters.wake()
+        for iterator in self._iterators:
+            iterator._end(error)
+        self._iterators.clear()
 
-    async def read(self) -> AsyncGenerator[ClusterEvent, None]:
-        """Yield the events that occur from now on. See `Node.events`."""
-        queue: deque[ClusterEvent] = deque(maxlen=MAX_BUFFERED_EVENTS)
-        self._queues.append(queue)
-        try:
-            while queue or not self._is_closed:
-                while queue:
-                    yield queue.popleft()
-                if not self._is_closed:
-                    await self._waiters.wait()
-        finally:
-            self._queues = [other for other in self._queues if other is not queue]
-        if self._error is not None:
-            raise self._error.with_traceback(None)
+    def attach(self, iterator: EventIterator) -> None:
+        """Pass the events that occur from now on to `iterator`."""
+        self._iterators.add(iterator)
 
     def stats(self) -> dict[str, int]:
         """Return counters since startup."""
@@ -208,6 +236,5 @@ class Events:
 
     def _enqueue(self, kind: str, node_id: NodeId | None, detail: Mapping[str, object]) -> None:
         event = ClusterEvent(kind, node_id, time.monotonic(), detail)
-        for queue in self._queues:
-            queue.append(event)
-        self._waiters.wake()
+        for iterator in self._iterators:
+            iterator._put(event)

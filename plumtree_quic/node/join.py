@@ -82,13 +82,9 @@ class Joiner:
                         return 0
                     waited_s += await self._poll()
         except TimeoutError:
-            hint = ": check that a node is listening there and that UDP is not blocked"
-            error = self.progress().last_error
-            if error:
-                hint = f" (last error: {error})"
             raise JoinError(
                 f"could not join through {', '.join(other_seeds[:5])} within {timeout_s:g} s "
-                f"({len(other_seeds)} seeds tried){hint}; retrying in the background"
+                f"({len(other_seeds)} seeds tried){self._hint()}; retrying in the background"
             )
         finally:
             self._status.has_join_finished = True
@@ -103,6 +99,24 @@ class Joiner:
             await self._state.peer_waiters.wait(OTHER_SEEDS_WAIT_S)
             progress = self.progress(other_seeds)
         return progress.accepted_count
+
+    def unsent_error(self, count: int) -> JoinError | None:
+        """Return the error for `count` broadcasts, if the node should have joined but never has.
+
+        A node that is one of its own seeds may be the first of its cluster.
+        """
+        progress = self.progress()
+        if progress.own_seeds or not progress.never_connected:
+            return None
+        messages = "1 message" if count == 1 else f"{count} messages"
+        return JoinError(
+            f"{messages} reached no other member, because no seed accepted the node{self._hint()}"
+        )
+
+    def _hint(self) -> str:
+        if error := self.progress().last_error:
+            return f" (last error: {error})"
+        return ": check that a node is listening there and that UDP is not blocked"
 
     async def _poll(self, timeout_s: float = POLL_INTERVAL_S) -> float:
         """Wait for progress, and return how long that took, without any time past the timeout."""
@@ -206,8 +220,8 @@ class Joiner:
                 )
         elif other_seeds and not progress.has_dialed and not self._status.peer_count():
             logger.warning(
-                "this node has %d seeds configured but has not joined any: pass join=True to "
-                "from_env, or call join",
+                "this node has %d seeds configured but has not joined any: call join, or do not "
+                "pass join=False",
                 len(other_seeds),
                 extra={"event": "seeds.unused", "seeds": len(other_seeds)},
             )

@@ -13,7 +13,8 @@ from plumtree_quic import structs
 from plumtree_quic.concurrency.fork import is_disowned, setup_lock
 from plumtree_quic.concurrency.loop_thread import running_loop
 from plumtree_quic.concurrency.signals import restored_in_children
-from plumtree_quic.concurrency.stepping import call_async
+from plumtree_quic.concurrency.stepping import call_main
+from plumtree_quic.concurrency.tasks import spawn
 from plumtree_quic.concurrency.threads import finish_in_thread, wait_shielded
 from plumtree_quic.concurrency.user_code import (
     check_function,
@@ -24,7 +25,8 @@ from plumtree_quic.concurrency.user_code import (
 )
 from plumtree_quic.config import Settings
 from plumtree_quic.config.arguments import invalid_argument
-from plumtree_quic.errors import LocalProtocolError, NodeClosed
+from plumtree_quic.errors import JoinError, LocalProtocolError, NodeClosed
+from plumtree_quic.node.resources import Lifespan, Resources, check_lifespan
 from plumtree_quic.node.state import NodeState
 from plumtree_quic.node.supervisor import SupervisedTask
 from plumtree_quic.observe.callback_health import CallbackIssue
@@ -67,7 +69,7 @@ class AdminService:
         server = self.automatic
         self.automatic = None
         if server is not None:
-            await wait_shielded(asyncio.ensure_future(server.close()), 1.0)
+            await wait_shielded(spawn(server.close()), 1.0)
 
 
 def _create_server(node: "Node", settings: Settings) -> "AdminServer":
@@ -94,6 +96,10 @@ async def _serving(node: "Node", state: NodeState, service: AdminService) -> Asy
                 service.automatic = server
                 await server.start()
             yield
+    except JoinError as error:
+        # A service that is told to stop has not failed, and its log reports the unsent messages.
+        if error is not state.unsent_error:
+            raise
     finally:
         if has_started and not is_disowned(node):
             await service.close_automatic()
@@ -128,11 +134,13 @@ async def lifespan(node: "Node", state: NodeState, service: AdminService) -> Asy
             leave_task.cancel()
 
 
-def run(node: "Node", lifecycle: "Lifecycle", service: AdminService, main: Main | None) -> None:
+def run(node: "Node", lifecycle: "Lifecycle", main: Main | None, lifespan: Lifespan | None) -> None:
     """See `Node.run`."""
     try:
         if main is not None and not is_awaitable(main):
             check_function("main", main)
+        if lifespan is not None:
+            check_lifespan(lifespan)
         if threading.current_thread() is not threading.main_thread():
             raise LocalProtocolError(
                 "call run() in the main thread, which is the only one that receives signals; "
@@ -143,7 +151,7 @@ def run(node: "Node", lifecycle: "Lifecycle", service: AdminService, main: Main 
                 "run() cannot be called from a running event loop: use `async with` instead"
             )
         with restored_in_children():
-            error = asyncio.run(_run(node, lifecycle, service, main))
+            error = asyncio.run(_run(node, lifecycle, main, lifespan))
         if error is not None:
             raise error
     finally:
@@ -151,17 +159,16 @@ def run(node: "Node", lifecycle: "Lifecycle", service: AdminService, main: Main 
 
 
 async def _run(
-    node: "Node", lifecycle: "Lifecycle", service: AdminService, main: Main | None
+    node: "Node", lifecycle: "Lifecycle", main: Main | None, lifespan: Lifespan | None
 ) -> BaseException | None:
-    """Run until the node closes, `main` finishes, or a signal or `leave` command arrives.
-
-    Returns the exception that `main` raised, if any.
-    """
+    """Handle the signals, and serve within `lifespan`. Return the exception to raise, if any."""
     loop = asyncio.get_running_loop()
     stop_event = asyncio.Event()
+    resources = Resources(lifespan, node.config.shutdown_timeout)
 
     def on_signal() -> None:
         stop_event.set()
+        resources.cancel_entry()
         # Restore the default handler, so that a second Ctrl-C exits immediately.
         loop.remove_signal_handler(signal.SIGINT)
 
@@ -172,8 +179,20 @@ async def _run(
     # A container may start this process with SIGTERM blocked, because the kernel discards signals
     # that PID 1 has no handler for. The handler is now installed, so unblock SIGTERM.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
-    service.on_leave = stop_event.set
-    async with _serving(node, lifecycle.state, service):
+    lifecycle.admin.on_leave = stop_event.set
+    serve = partial(_serve, node, lifecycle, main, stop_event, resources.node_timeout_s)
+    return await resources.hold(serve, lifecycle.shutdown_elapsed_s)
+
+
+async def _serve(
+    node: "Node",
+    lifecycle: "Lifecycle",
+    main: Main | None,
+    stop_event: asyncio.Event,
+    shutdown_timeout_s: float,
+) -> BaseException | None:
+    """Run until the node closes, `main` finishes, or `stop_event` is set. Return main's error."""
+    async with _serving(node, lifecycle.state, lifecycle.admin):
         if not lifecycle.state.is_live():
             return None  # A subscriber closed the node while the servers were starting.
         # Objects created by imports are never freed, so exclude them from garbage collection.
@@ -181,23 +200,26 @@ async def _run(
         gc.freeze()
         context = isolate(lifecycle.context)
         shutdown = lifecycle.running().shutdown
-        stopped = loop.create_task(stop_event.wait())
-        closed = loop.create_task(node.wait_closed())
+        shutdown.timeout_s = shutdown_timeout_s
+        stopped = spawn(stop_event.wait())
+        closed = spawn(node.wait_closed())
         stop_tasks: list[asyncio.Task[Any]] = [stopped]
         if main is not None:
-            call = call_async(context, lambda _: None, _await_main, main, lifecycle.state)
-            main_task = loop.create_task(call)
+            main_task = spawn(call_main(context, _await_main, main, lifecycle.state))
             shutdown.main = (main_task, context[current_call])
             stop_tasks.append(main_task)
         await asyncio.wait([*stop_tasks, closed], return_when=asyncio.FIRST_COMPLETED)
         if main is not None and not shutdown.has_cancelled_main:
             # `main` itself may have closed the node, so let it finish.
             await asyncio.wait(stop_tasks, return_when=asyncio.FIRST_COMPLETED)
+        was_stopped = stop_event.is_set() or shutdown.has_cancelled_main
         stopped.cancel()
         closed.cancel()
     if main is None or not main_task.done() or main_task.cancelled():
         return None
     _, error = main_task.result()
+    if error is None and not was_stopped:
+        return lifecycle.state.unsent_error
     return None if isinstance(error, asyncio.CancelledError) else error
 
 

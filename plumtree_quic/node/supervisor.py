@@ -7,6 +7,7 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context, copy_context
 from typing import Any
 
+from plumtree_quic.concurrency.tasks import spawn
 from plumtree_quic.observe.callback_health import CallbackIssue, CallbackMonitor
 
 logger = logging.getLogger("plumtree_quic")
@@ -62,9 +63,8 @@ class SupervisedTask:
         return self._crash_monitor.check(now)
 
     def _start(self) -> None:
-        loop = asyncio.get_running_loop()
         self._restart_timer = None
-        self.task = loop.create_task(self._work(), name=self._name, context=self._context.copy())
+        self.task = spawn(self._work(), name=self._name, context=self._context.copy())
         self.task.add_done_callback(self._on_done)
 
     def _on_done(self, task: asyncio.Task[None]) -> None:

@@ -281,7 +281,7 @@ class _Net(Sequence[_N], Generic[_N]):
 
         The service can run in this process or another. To inject faults into its traffic, pass its
         name, as in ``net.partition("shop")``. The variables do not include the cluster's `config`
-        or `policy`. Typical use: ``Node.from_env(net.env("shop"), join=True)``.
+        or `policy`. Typical use: ``Node.from_env(net.env("shop"))``.
         """
         return self._harness.call_on_loop(lambda: self._harness.make_env(name))
 

@@ -80,7 +80,8 @@ class Participant:
         requests: bool = False,
         sample: bytes = b"",
     ) -> None:
-        node = (_PrivateNode if private else _BenchNode).from_settings(settings, delegate=delegate)
+        node_class = _PrivateNode if private else _BenchNode
+        node = node_class.from_settings(settings, join=False, delegate=delegate)
         assert isinstance(node, _BenchNode)
         if requests:
             node.handler(HANDLER, _echo)

@@ -19,6 +19,7 @@ from plumtree_quic.client.transport import workers
 from plumtree_quic.client.transport.connection import Connection
 from plumtree_quic.concurrency.loop_thread import running_loop, wait_for
 from plumtree_quic.concurrency.stepping import Stepper
+from plumtree_quic.concurrency.tasks import spawn
 from plumtree_quic.concurrency.user_code import CallOutcome, InterruptedBySignal, discard
 from plumtree_quic.errors import PlumtreeError
 
@@ -54,7 +55,7 @@ class SubscriberTask(SubscriberRunner):
             self.label, self._failures.losses, self._describe_stuck, self._on_close
         )
         self._subscribe()
-        self.task = asyncio.create_task(self._supervise(), context=self._base_context.copy())
+        self.task = spawn(self._supervise(), context=self._base_context.copy())
 
     def _subscribe(self) -> None:
         self._connection = self._connect()
@@ -161,7 +162,7 @@ class SubscriberTask(SubscriberRunner):
         async def run() -> None:
             outcomes.append(await Stepper(result, context, self._on_blocked))
 
-        child = asyncio.create_task(run())
+        child = spawn(run())
         child.add_done_callback(lambda _: discard(result))  # in case it never started
         try:
             await asyncio.wait([child])

@@ -9,6 +9,7 @@ from typing import Any
 
 from plumtree_quic.client.protocol.session import Session, WaiterSet
 from plumtree_quic.client.transport.driver import ClientDriver
+from plumtree_quic.concurrency.tasks import spawn
 
 
 class AsyncioDriver(ClientDriver):
@@ -43,7 +44,7 @@ class AsyncioDriver(ClientDriver):
 
     def execute(self, start: Callable[[], Coroutine[Any, Any, None]]) -> Awaitable[None]:
         """Run the coroutine returned by `start` in a new task."""
-        task = self.loop.create_task(start())
+        task = spawn(start(), loop=self.loop)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         # Retrieve the exception, so that asyncio does not log it if the task is never awaited.

@@ -21,6 +21,7 @@ import attrs
 
 from plumtree_quic import structs, wire
 from plumtree_quic.concurrency.fork import OpenResource, register_fork_hook, setup_lock
+from plumtree_quic.concurrency.tasks import spawn
 from plumtree_quic.concurrency.threads import finish_in_thread, in_thread, wait_shielded
 from plumtree_quic.config import StorageConfig
 from plumtree_quic.errors import StoreError
@@ -168,7 +169,7 @@ class Adoption:
             if not await finish_in_thread(partial(self._siblings.claim, claim), "adoption"):
                 return None
             # At time 0, nothing expires. Only the store's own node can report what that would lose.
-            opening = asyncio.ensure_future(open_store(store, wire.parse_bundle, 0))
+            opening = spawn(open_store(store, wire.parse_bundle, 0))
             try:
                 await wait_shielded(opening, inf)
                 return await self._move_or_give_up(claim, store, opening.result())
@@ -183,7 +184,7 @@ class Adoption:
         self, claim: Claim, store: MessageStore, recovered: Recovered
     ) -> Transfer | None:
         """Run `_move`, unless a write is stuck. It is safe to stop at any point."""
-        task = asyncio.create_task(self._move(claim, store, recovered), name="adoption")
+        task = spawn(self._move(claim, store, recovered), name="adoption")
         deadline = inf
         try:
             while not (await asyncio.wait([task], timeout=POLL_INTERVAL_S))[0]:

@@ -83,7 +83,7 @@ class MemberLoad:
         latency_s: the moving average of recent latencies, as of `updated_at`.
         slow_replies: the number of consecutive replies that were much slower than the handler's
             previous one, from any member.
-        penalty_s: the least latency to expect because of failures, as of `failed_at`.
+        penalty_s: the least latency to expect after unanswered requests, as of `failed_at`.
         raised_at: the time of the handler's last exception.
         raised_again_at: the time of its last exception that closely followed another.
         rtt_s: the round-trip time, cached until `rtt_expires_at`.
@@ -130,6 +130,18 @@ class MemberLoad:
         """Penalize the member, until time or its later replies wear the penalty down."""
         self.penalty_s = max(now - started_at, FAILURE_PENALTY_S)
         self.failed_at = self.waiting_since = now
+
+    def record_cancellation(self, started_at: float, now: float) -> None:
+        """Record that a reply would have taken longer than the caller waited.
+
+        That changes nothing for a member that is expected to take longer anyway.
+        """
+        self.penalty_s = max(now - started_at, self.current_penalty_s(now))
+        self.failed_at = now
+
+    def current_penalty_s(self, now: float) -> float:
+        """Return what is left of `penalty_s`."""
+        return self.penalty_s * exp2((self.failed_at - now) / HALF_LIFE_S)
 
     def record_exception(self, started_at: float, now: float) -> None:
         """Record a handler's exception. A single one may be the request's fault."""
@@ -243,7 +255,7 @@ class Balancer:
             load.rtt_expires_at = now + RTT_CACHE_S
         # A member that has become slow, or crashed, is silent long before it yields a sample.
         silence_s = now - load.waiting_since if load.in_flight else 0.0
-        penalty_s = load.penalty_s and load.penalty_s * exp2((load.failed_at - now) / HALF_LIFE_S)
+        penalty_s = load.penalty_s and load.current_penalty_s(now)
         each_s = max(latency_s, load.rtt_s, silence_s, penalty_s)
         return each_s + load.in_flight * (each_s if each_s > MIN_PENDING_S else MIN_PENDING_S)
 

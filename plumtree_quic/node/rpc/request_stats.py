@@ -31,12 +31,22 @@ REASONS: dict[type[BaseException], str] = {
     BaseException: "canceled",
 }
 
+# A canceled request counts as a timeout if it has waited this many times as long as the handler's
+# slowest recent reply, plus the margin. Each reply discounts the earlier ones.
+OVERDUE_FACTOR = 2
+OVERDUE_MARGIN_S = 0.05
+DISCOUNT = 0.95
+# The slowest reply to assume for a handler that has yet to reply.
+UNKNOWN_LATENCY_S = 0.5
+
 
 @attrs.define(eq=False, repr=False)
 class RequestStats:
     """The outgoing requests of a node and its clients, by handler name."""
 
     _by_name: dict[str, CallStats] = attrs.field(factory=dict)
+    # The latency of the slowest recent reply, for the same names.
+    _slowest_s: dict[str, float] = attrs.field(factory=dict)
 
     async def measure(self, handler: str, request: Awaitable[_T]) -> _T:
         """Await a request, and record its duration and outcome."""
@@ -47,12 +57,24 @@ class RequestStats:
             # Misspelled or invented names must leave room for those that work.
             stats = self._by_name.get(handler) or self._add(handler, MAX_HANDLER_NAMES // 2)
             reason = next(why for kind, why in REASONS.items() if isinstance(error, kind))
+            waited_s = time.monotonic() - started_at
+            if reason == "canceled" and self.is_overdue(handler, waited_s):
+                reason = "timeout"
             stats.failed[reason] += 1
-            stats.latency.observe(time.monotonic() - started_at)
+            stats.latency.observe(waited_s)
             raise
         stats = self._by_name.get(handler) or self._add(handler, MAX_HANDLER_NAMES)
-        stats.latency.observe(time.monotonic() - started_at)
+        latency_s = time.monotonic() - started_at
+        stats.latency.observe(latency_s)
+        if handler in self._by_name:
+            earlier_s = DISCOUNT * self._slowest_s.get(handler, 0.0)
+            self._slowest_s[handler] = latency_s if latency_s > earlier_s else earlier_s
         return reply
+
+    def is_overdue(self, handler: str, waited_s: float) -> bool:
+        """Return whether a request to `handler` should long have been answered after `waited_s`."""
+        slowest_s = self._slowest_s.get(handler, UNKNOWN_LATENCY_S)
+        return waited_s > OVERDUE_FACTOR * slowest_s + OVERDUE_MARGIN_S
 
     def _add(self, handler: str, max_names: int) -> CallStats:
         name = handler if len(self._by_name) < max_names else OTHER

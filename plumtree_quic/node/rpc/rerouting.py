@@ -22,6 +22,7 @@ from random import Random
 import attrs
 
 from plumtree_quic import structs
+from plumtree_quic.concurrency.tasks import spawn
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.direct import Direct, DirectKind
@@ -96,8 +97,7 @@ class Rerouter:
         count = min(len(members), MAX_WATCHES - len(backlog.watches))
         for member in self._rng.sample(members, count):
             watch = self._watch(member, request.handler)
-            loop = self._requests.transport.loop
-            backlog.watches[member] = loop.create_task(watch, context=Context())
+            backlog.watches[member] = spawn(watch, context=Context())
 
     async def _watch(self, member: NodeId, handler: str) -> None:
         """Fill the member's free slots, until no request can use one or a WATCH expires."""

@@ -2,13 +2,14 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from math import inf
 from random import Random
 
 import attrs
 
 from plumtree_quic.api.results import Reply
+from plumtree_quic.concurrency.tasks import spawn
 from plumtree_quic.errors import (
     HandlerBusy,
     LinkError,
@@ -137,8 +138,8 @@ class Router:
             del errors  # their tracebacks refer to this frame, and so to the payload
 
     async def request_all(
-        self, request: OutgoingRequest, among: _Among, *, own: bool
-    ) -> AsyncIterator[Reply]:
+        self, request: OutgoingRequest, among: _Among, own: bool, on_reply: Callable[[Reply], None]
+    ) -> None:
         """See `Node.request_all`."""
         loop = self._transport.loop
         deadline = loop.time() + request.timeout_s
@@ -150,13 +151,13 @@ class Router:
             targets = tuple(self._servers_of(request.handler, None, own, loop.time()))
         else:
             await self._wait_for_servers(request.handler, targets, deadline, own=own)
-        tasks = [
-            asyncio.create_task(self._call_capturing_errors(target, request, deadline))
-            for target in targets
-        ]
+
+        async def ask(target: NodeId) -> None:
+            on_reply(await self._call_capturing_errors(target, request, deadline))
+
+        tasks = [spawn(ask(target)) for target in targets]
         try:
-            for reply in asyncio.as_completed(tasks):
-                yield await reply
+            await asyncio.gather(*tasks)
         finally:
             for task in tasks:
                 task.cancel()
@@ -199,6 +200,13 @@ class Router:
                 load.record_recall(now, loop.time())
             else:
                 load.record_failure(now, loop.time())
+            raise
+        except asyncio.CancelledError:
+            canceled_at = loop.time()
+            if self._requests.stats.is_overdue(request.handler, canceled_at - now):
+                load.record_failure(now, canceled_at)
+            else:
+                load.record_cancellation(now, canceled_at)
             raise
         finally:
             load.in_flight -= 1
