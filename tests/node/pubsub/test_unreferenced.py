@@ -119,7 +119,7 @@ async def test_subscription_at_risk_of_store_eviction_degrades_health(pki, monke
 async def test_canceling_one_event_iterator_does_not_affect_another(node):
     one, other = node.events(), node.events()
     waiting = [asyncio.create_task(anext(each)) for each in (one, other)]
-    await until(lambda: len(inside.events(node)._queues) == 2)
+    await until(lambda: len(inside.events(node)._iterators) == 2)
     waiting[1].cancel()
     await asyncio.gather(waiting[1], return_exceptions=True)
     inside.events(node).emit("on_member_joined", node.id)
