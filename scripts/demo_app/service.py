@@ -43,7 +43,7 @@ async def wait_for_parent() -> None:
 
 
 if __name__ == "__main__":
-    node = Node.from_env(join=True)
+    node = Node.from_env()
     node.subscriber("orders.*", record_order)
     node.subscriber("prices.*", reindex)
     node.handler("price", price)

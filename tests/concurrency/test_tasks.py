@@ -1,4 +1,4 @@
-"""Nothing depends on the loop's task factory. `pytest --eager` runs other tests under a real one."""
+"""Nothing depends on the task factory. `pytest --eager` runs any test under an eager one."""
 
 import asyncio
 import re

@@ -20,7 +20,7 @@ from tests.rigs.waiting import SPARE_HOST, WAIT_S
 WORKER = """
 from plumtree_quic import GiveUp, Node
 
-node = Node.from_env(join=True)
+node = Node.from_env()
 
 
 @node.subscriber("charges", group="billing", durable=True, keepers="/node/keeper")
@@ -33,7 +33,7 @@ node.run()
 PUBLISHER = """
 from plumtree_quic import Node
 
-node = Node.from_env(join=True)
+node = Node.from_env()
 
 
 async def main():

@@ -21,7 +21,7 @@ SERVICE = """
 import asyncio, os, sys
 from plumtree_quic import Node
 
-node = Node.from_env(join=True)
+node = Node.from_env()
 journal = open(sys.argv[1], "ab", buffering=0)
 
 @node.handler("work")

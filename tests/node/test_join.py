@@ -218,7 +218,7 @@ def environ(pki, folder, seed):
 async def test_from_env_joins_the_configured_seeds_with_join_true(pki, tmp_path):
     async with (
         node(pki, "b") as b,
-        Node.from_env(environ(pki, tmp_path, b.address), join=True) as a,
+        Node.from_env(environ(pki, tmp_path, b.address)) as a,
     ):
         await linked([a, b])
 
@@ -305,7 +305,7 @@ async def test_unused_seeds_are_logged_with_a_hint(
     monkeypatch.setattr("plumtree_quic.node.join.UNRESPONSIVE_SEEDS_WARNING_S", 0.0)
     monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.1)
     caplog.set_level(logging.WARNING)
-    async with Node.from_env(environ(pki, tmp_path, silent)) as a:
+    async with Node.from_env(environ(pki, tmp_path, silent), join=False) as a:
         joining = asyncio.create_task(a.join([silent], timeout=WAIT_S)) if joins else None
         if joins:
             await asyncio.sleep(0.5)
@@ -313,7 +313,7 @@ async def test_unused_seeds_are_logged_with_a_hint(
         else:
             await until(lambda: lines(caplog, "seeds.unused"))
     logged = lines(caplog, "seeds.unused")
-    assert ["join=True" in each for each in logged] == ([] if joins else [True])
+    assert ["join=False" in each for each in logged] == ([] if joins else [True])
 
 
 @pytest.mark.parametrize("host", rest_slow(["localhost", "127.0.0.1"]))

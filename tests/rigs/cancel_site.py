@@ -47,7 +47,7 @@ class CancelSite(KeeperSite):
     async def web_with_store(self, keeper, **settings):
         defaults = {"state_dir": self.disk("web"), "storage__enabled": "true"}
         environ = self.environ("web", keeper, **defaults | settings)
-        web = await self._start(Node.from_env(environ, join=True))
+        web = await self._start(Node.from_env(environ))
         await until(web.peers)
         return web
 

@@ -177,7 +177,7 @@ class KeeperSite(Site):
 
     async def keeper(self, instance, *seeds, **settings):
         environ = self.keeper_environ(instance, *seeds, **settings)
-        return await self._start(Node.from_env(environ, join=True))
+        return await self._start(Node.from_env(environ))
 
     async def keepers(self, *instances, **settings):
         first = await self.keeper(instances[0], **settings)
@@ -185,12 +185,12 @@ class KeeperSite(Site):
 
     async def web(self, *keepers):
         """Start a publisher, and wait until it has links to these keepers."""
-        web = await self._start(Node.from_env(self.environ("web", *keepers), join=True))
+        web = await self._start(Node.from_env(self.environ("web", *keepers)))
         await until(lambda: len(web.peers()) >= len(keepers))
         return web
 
     async def worker(self, *seeds):
-        node = Node.from_env(self.environ("billing", *seeds), join=True)
+        node = Node.from_env(self.environ("billing", *seeds))
 
         @node.subscriber(TOPIC, group=GROUP, durable=True, keepers=KEEPERS)
         async def bill(message):

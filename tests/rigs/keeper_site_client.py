@@ -41,7 +41,7 @@ async def publish(node, count):
 
 
 async def main(role, numbers):
-    node = Node.from_env(join=True)
+    node = Node.from_env()
 
     async def bill(message):
         if int(message.payload) in numbers:

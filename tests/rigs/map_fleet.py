@@ -26,7 +26,7 @@ class Fleet:
     async def start(self, name, skew_s=0.0):
         settings = {"STATE_DIR": self.directory / name, "POLICY": self.policy, "PRESET": "lan"}
         environ = self.net.env(name) | {f"PLUMTREE_{k}": str(v) for k, v in settings.items()}
-        node = self.nodes[name] = Node.from_env(environ, join=True)
+        node = self.nodes[name] = Node.from_env(environ)
         self.maps[name] = node.shared_map("flags")
         self.copy(name).wall_us = lambda: int(1e6 * (time.time() + skew_s))
         await node.start()

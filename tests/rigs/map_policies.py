@@ -26,7 +26,7 @@ class Nodes(dict):
             "PLUMTREE_POLICY": str(self.directory / f"{name}.toml"),
             "PLUMTREE_PRESET": "lan",
         }
-        node = self[name] = Node.from_env(environ, join=True, **options)
+        node = self[name] = Node.from_env(environ, **options)
         shared = node.shared_map(NAME)
         await node.start()
         await asyncio.sleep(5.0)

@@ -54,7 +54,7 @@ def make_node():
         from opentelemetry.sdk.trace import TracerProvider
 
         tracer = TracerProvider().get_tracer("test")
-    node = Node.from_env(join=True, tracer=tracer)
+    node = Node.from_env(tracer=tracer)
 
     @node.handler("echo")
     async def echo(request):

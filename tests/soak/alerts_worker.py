@@ -77,7 +77,7 @@ async def overflow(node):
 
 def main(role, rate):
     logging.basicConfig(level=logging.WARNING, format="%(message)s")
-    node = Node.from_env(join=True, delegate=LossLog())
+    node = Node.from_env(delegate=LossLog())
     match role:
         case "web":
             node.run(place_orders(node, float(rate)))

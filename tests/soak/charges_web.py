@@ -11,7 +11,7 @@ from plumtree_quic import Node, PlumtreeError
 logging.basicConfig(format="%(asctime)s %(process)d %(levelname)s %(message)s", level=logging.INFO)
 Path("workers", str(os.getpid())).touch()
 
-node = Node.from_env(join=True)
+node = Node.from_env()
 node.keep_for("billing", topics="charges", replicas="/node/billing")
 app = FastAPI(lifespan=node.lifespan)
 

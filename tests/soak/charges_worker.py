@@ -13,7 +13,7 @@ def main():
     logging.basicConfig(
         format="%(asctime)s %(process)d %(levelname)s %(message)s", level=logging.INFO
     )
-    node = Node.from_env(join=True)
+    node = Node.from_env()
     with Path("billed").open("ab", buffering=0) as billed:
 
         @node.subscriber("charges", group="billing", durable=True, concurrency=8)

@@ -20,7 +20,7 @@ import asyncio
 from plumtree_quic import Node
 
 async def main():
-    async with Node.from_env(join=True) as node:
+    async with Node.from_env() as node:
         await node.wait_for_peers(1)
         await node.broadcast(b"open", "shops")
         await node.wait_closed()
@@ -171,7 +171,7 @@ async def test_service_in_another_process_joins_through_env():
 
 @pytest.mark.slow
 async def test_service_in_this_process_joins_through_env():
-    async with cluster(1) as net, Node.from_env(net.env("shop"), join=True) as shop:
+    async with cluster(1) as net, Node.from_env(net.env("shop")) as shop:
         await shop.wait_for_peers(1)
         files = [value for name, value in net.env("till").items() if name[9:] in ("KEY", "CERT")]
         assert all(map(os.path.exists, files))

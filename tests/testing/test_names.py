@@ -58,7 +58,7 @@ async def test_policy_of_another_type_is_reported():
 async def test_services_join_a_cluster_under_their_own_policy(production):
     async with cluster(1, policy=production) as net:
         environ = net.env("/ns/prod/sa/api") | {"PLUMTREE_POLICY": str(production)}
-        api, worker = Node.from_env(environ, join=True), net.node("worker-1")
+        api, worker = Node.from_env(environ), net.node("worker-1")
         async with worker, api:
             orders = worker.subscribe("orders")
             await worker.ready()

@@ -6,7 +6,7 @@ from plumtree_quic import Message, Node
 
 KEEPERS = f"/{os.environ['POD_NAMESPACE']}/node/keeper"
 
-node = Node.from_env(join=True)
+node = Node.from_env()
 
 
 @node.subscriber(

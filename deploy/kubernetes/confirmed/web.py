@@ -16,7 +16,7 @@ COPIES = 2
 PAUSE_S = 5
 
 logger = logging.getLogger("web")
-node = Node.from_env(join=True)
+node = Node.from_env()
 paused_until = 0.0
 
 

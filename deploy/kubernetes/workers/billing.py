@@ -2,7 +2,7 @@
 
 from plumtree_quic import Message, Node
 
-node = Node.from_env(join=True)
+node = Node.from_env()
 
 # The first confirm charges. The "plumtree" pods hold unconfirmed copies, which they delete if the
 # workers stop naming them.

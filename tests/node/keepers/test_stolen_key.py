@@ -84,7 +84,7 @@ async def test_jobs_of_a_rejected_publisher_need_their_ids(site, denial):
 
 
 async def forge_as_instance_a(site, seed):
-    async with Node.from_env(site.environ("keeper", seed, instance="a"), join=True) as thief:
+    async with Node.from_env(site.environ("keeper", seed, instance="a")) as thief:
         await thief.ready()
         receipt = await thief.broadcast(job(1), TOPIC)
         await receipt.covered()

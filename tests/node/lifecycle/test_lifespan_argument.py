@@ -181,6 +181,21 @@ async def test_exits_that_hang_are_canceled_without_hiding_the_error_of_main(cap
     ]
 
 
+def test_second_node_can_be_the_resource(pki):
+    service = node(pki, "a")
+    bulk = node(pki, "b")
+    receipts = []
+
+    @service.subscriber("recordings", own=True)
+    async def record(_):
+        await asyncio.sleep(0.05)
+        receipts.append(await bulk.broadcast(b"frame"))
+
+    service.run(lambda: service.broadcast(b"", "recordings"), lifespan=lambda: bulk.lifespan(None))
+    assert len(receipts) == 1
+    assert bulk.readiness() == ("the node is closed",)
+
+
 async def undecorated():
     yield
 

@@ -37,7 +37,7 @@ def idle_traffic(copies, writers, window_s=30.0):
                 environ = fleet.net.env(name) | {"PLUMTREE_POLICY": str(fleet.policy)}
                 seeds = ",".join(environ["PLUMTREE_SEEDS"].split(",")[-3:])
                 environ |= {"PLUMTREE_PRESET": "lan", "PLUMTREE_SEEDS": seeds}
-                nodes.append(fleet.nodes.setdefault(name, Node.from_env(environ, join=True)))
+                nodes.append(fleet.nodes.setdefault(name, Node.from_env(environ)))
                 await nodes[-1].start()
                 await asyncio.sleep(0.02)
             await asyncio.sleep(15.0)
