@@ -1,17 +1,16 @@
-"""What the shared maps of nodes and clients have in common: arguments, typed values and watches."""
+"""What the shared maps of nodes and clients have in common: arguments and typed values."""
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Generic, NamedTuple, TypeVar
+from collections.abc import Mapping
+from typing import Any, Generic, TypeVar
 
 import attrs
 
 from plumtree_quic.api.payloads.codecs import codec_for
-from plumtree_quic.config.arguments import check_bytes, check_string, check_topic, invalid_argument
-from plumtree_quic.config.patterns import PatternTree
+from plumtree_quic.config.arguments import check_bytes, check_string, invalid_argument
 from plumtree_quic.errors import ConfigError, InvalidPayload, MessageTooLarge, quote
 from plumtree_quic.ids import NodeId, check_text
-from plumtree_quic.messages.maps import MAX_KEY_BYTES, MAX_VALUE_BYTES, MapItems
+from plumtree_quic.messages.maps import MAX_KEY_BYTES, MAX_VALUE_BYTES
 from plumtree_quic.wire.calls import check_handler_name
 
 # In place of a version in `map_update`, marks text that a typed map may store as a JSON string.
@@ -73,6 +72,7 @@ class Values:
     """Converts the values of map `name` to bytes and back. Raises ConfigError for a bad `kind`."""
 
     def __init__(self, name: str, kind: object) -> None:
+        self.kind = kind
         self._name = name
         self._codec = None if kind is bytes else codec_for(kind)
 
@@ -106,61 +106,3 @@ class Values:
             except InvalidPayload as error:
                 raise self.invalid(key, error) from None
         return check_value_size(key, encoded)
-
-
-class Changes(NamedTuple):
-    """A page of a map's changes.
-
-    Attributes:
-        cursor: where the next page starts.
-        is_reset: whether the old cursor was unusable, so that this page starts a full listing.
-    """
-
-    items: MapItems
-    cursor: list[int]
-    is_reset: bool
-    has_more: bool
-
-
-@attrs.define(eq=False, repr=False)
-class Watch:
-    """Turns pages of changes into the updates that a watcher has not seen.
-
-    Args:
-        on_invalid: called for each value that is skipped because it cannot be decoded.
-    """
-
-    _pattern: str = attrs.field(converter=check_topic)
-    _values: Values
-    _on_invalid: Callable[[], None] = lambda: None
-    cursor: list[int] = attrs.field(factory=list)
-    _tree: PatternTree[bool] = attrs.field(factory=PatternTree)
-    _shown: dict[str, bytes] = attrs.field(factory=dict)
-    # During a full listing, the shown keys that it has not contained yet.
-    _unconfirmed: dict[str, None] = attrs.field(factory=dict)
-
-    def __attrs_post_init__(self) -> None:
-        self._tree.add(self._pattern, True)
-
-    def updates(self, changes: Changes) -> Iterator[tuple[str, Any]]:
-        """Yield each changed key and its value, which is None if it was deleted."""
-        self.cursor = changes.cursor
-        if changes.is_reset:
-            self._unconfirmed = dict.fromkeys(self._shown)
-        for key, entry in changes.items:
-            self._unconfirmed.pop(key, None)
-            if entry.is_deleted:
-                if self._shown.pop(key, None) is not None:
-                    yield key, None
-            elif self._shown.get(key) != entry.value and self._tree.find(key):
-                try:
-                    value = self._values.decode(key, entry.value)
-                except InvalidPayload:
-                    self._on_invalid()
-                    continue
-                self._shown[key] = entry.value
-                yield key, value
-        while self._unconfirmed and not changes.has_more:
-            key, _ = self._unconfirmed.popitem()
-            del self._shown[key]
-            yield key, None

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from plumtree_quic.api.typed_senders import TypedTopic
     from plumtree_quic.api.work import KeyFunction
     from plumtree_quic.client.calls import Operation, ReplyStream
-    from plumtree_quic.client.maps import ClientMap
+    from plumtree_quic.client.maps import ClientMap, Readers
     from plumtree_quic.client.receipts import BlockingClientReceipt
     from plumtree_quic.client.subscribers.subscriber import Subscriber
     from plumtree_quic.client.subscriptions import ClientSubscription
@@ -100,6 +100,7 @@ class Client:
             from plumtree_quic.client.tracing import ClientSpans
 
             self._spans = ClientSpans(tracer)
+        self._map_readers: Readers = {}
         self._subscribers: list[Subscriber] = []
         self._reentrant_client: Client | None = None
         # Lets a subscription that was inherited across a fork detect that `close` was called.
@@ -398,7 +399,7 @@ class Client:
         """
         from plumtree_quic.client.maps import ClientMap
 
-        return ClientMap(name, kind, self._run)
+        return ClientMap(name, kind, self._run, self._map_readers)
 
     # --- jobs -----------------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import attrs
 
-from plumtree_quic.api.maps import Changes
+from plumtree_quic.api.map_reads import Changes
 from plumtree_quic.api.message import Message
 from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.config.arguments import check_timeout
@@ -44,9 +44,13 @@ class MapCopy:
     is_ready: bool = False
     refused: Counter[str] = attrs.field(factory=Counter)
     was_full_at: float = float("-inf")
-    types: MapTypes = attrs.field(factory=MapTypes)
+    types: MapTypes = attrs.field(init=False)
     changed: Waiters = attrs.field(factory=Waiters)
     wall_us: Callable[[], int] = lambda: time.time_ns() // 1_000
+
+    def __attrs_post_init__(self) -> None:
+        self.types = MapTypes(self.state.values)
+        self.state.on_value = self.types.update
 
     @property
     def handler(self) -> str:

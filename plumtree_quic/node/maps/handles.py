@@ -1,5 +1,6 @@
 """The objects that `shared_map` returns on `Node` and `BlockingNode`."""
 
+import contextlib
 from collections.abc import (
     AsyncIterator,
     Callable,
@@ -9,12 +10,14 @@ from collections.abc import (
     Mapping,
     ValuesView,
 )
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from plumtree_quic.api.maps import SharedMapEntry, Values, Watch, check_key
+from plumtree_quic.api.map_reads import AsyncUpdates, BlockingUpdates, Changes, ValueReader, Watch
+from plumtree_quic.api.maps import SharedMapEntry, Values, check_key
 from plumtree_quic.concurrency.fork import NotPicklable
 from plumtree_quic.config.arguments import check_timeout
-from plumtree_quic.errors import NodeClosed
+from plumtree_quic.errors import InvalidPayload, NodeClosed
 
 if TYPE_CHECKING:
     from plumtree_quic.node.maps.copy import MapCopy
@@ -31,17 +34,42 @@ class _MapReader(NotPicklable, Mapping[str, _T]):
         self._values = values
 
     def __getitem__(self, key: str) -> _T:
-        value: _T = self._values.decode(key, self._get_copy().values()[key])
-        return value
+        copy = self._get_copy()
+        while True:
+            value = copy.values()[key]
+            try:
+                return self._decode(copy, key, value)
+            except InvalidPayload:
+                if copy.values().get(key) is value:  # otherwise, the node's thread has changed it
+                    raise
+
+    def _decode(self, copy: "MapCopy", key: str, value: bytes) -> _T:
+        reader = copy.types.reader_for(self._values)
+        decoded: _T = reader.read(key, value)[1] if reader else self._values.decode(key, value)
+        return decoded
 
     def __contains__(self, key: object) -> bool:
-        return key in self._get_copy().values()
+        copy = self._get_copy()
+        values = copy.values()
+        if not isinstance(key, str) or (value := values.get(key)) is None:
+            return False
+        reader = copy.types.reader_for(self._values)
+        return reader is None or not reader.is_unreadable(key, value)
 
     def __iter__(self) -> Iterator[str]:
-        return iter(sorted(self._get_copy().values().copy()))
+        return iter(sorted(self._readable().copy()))
 
     def __len__(self) -> int:
-        return len(self._get_copy().values())
+        return len(self._readable())
+
+    def _readable(self) -> dict[str, bytes]:
+        copy = self._get_copy()
+        values = copy.values()
+        reader = copy.types.reader_for(self._values)
+        if reader is None or not reader.errors:
+            return values
+        items = values.copy().items()
+        return {key: value for key, value in items if not reader.is_unreadable(key, value)}
 
     def items(self) -> ItemsView[str, _T]:
         """Return a snapshot of the keys and values, which is safe to iterate during changes."""
@@ -52,8 +80,16 @@ class _MapReader(NotPicklable, Mapping[str, _T]):
         return self._snapshot().values()
 
     def _snapshot(self) -> dict[str, _T]:
-        values = self._get_copy().values().copy()
-        return {key: self._values.decode(key, values[key]) for key in sorted(values)}
+        copy = self._get_copy()
+        snapshot = {}
+        for key, value in sorted(copy.values().copy().items()):
+            with contextlib.suppress(InvalidPayload):
+                snapshot[key] = self._decode(copy, key, value)
+        return snapshot
+
+    def _watch(self, copy: "MapCopy", pattern: str) -> Watch:
+        reader = copy.types.reader_for(self._values) or ValueReader(self._values)
+        return Watch(pattern, reader, lambda: copy.refused.update(invalid=1))
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}>"
@@ -63,8 +99,10 @@ class SharedMap(_MapReader[_T]):
     """A last-writer-wins map, of which this node holds a full copy. See `Node.shared_map`.
 
     It is a read-only `Mapping` with asynchronous methods for changes. Reads are local, and allowed
-    from any thread. They raise `MapNotReady` until the map is loaded, and `InvalidPayload` for a
-    value that is not of the map's type.
+    from any thread. They raise `MapNotReady` until the map is loaded.
+
+    If a value is not of the map's type, reads return the key's last valid value. If it has none,
+    `[]`, `get` and `entry` raise `InvalidPayload`, and all other reads omit the key.
 
     Example::
 
@@ -80,14 +118,15 @@ class SharedMap(_MapReader[_T]):
     def entry(self, key: str) -> SharedMapEntry[_T] | None:
         """Return a key's value, author and time, or None if it is not set.
 
-        Unlike other reads, this must be called on the node's event loop.
+        The author and time are those of the last write, even if its value is invalid. Unlike other
+        reads, this must be called on the node's event loop.
         """
         copy = self._get_copy()
         copy.node.check_loop()
         if (value := copy.values().get(key)) is None:
             return None
         return SharedMapEntry(
-            self._values.decode(key, value), copy.author_of(key), copy.time_of(key)
+            self._decode(copy, key, value), copy.author_of(key), copy.time_of(key)
         )
 
     async def put(self, key: str, value: _T, *, timeout: float | None = 30.0) -> None:  # noqa: ASYNC109
@@ -128,24 +167,25 @@ class SharedMap(_MapReader[_T]):
 
         The value of a deleted key is None. `pattern` selects keys as it would topics. A slow reader
         may miss intermediate values, but never the last one. Invalid values are skipped.
+        A canceled read loses nothing, and does not end the iteration.
         """
         copy = self._get_copy()
-        return _watch(copy, Watch(pattern, self._values, lambda: copy.refused.update(invalid=1)))
+        watch = self._watch(copy, pattern)
+        return AsyncUpdates(watch, partial(_next_changes, copy, watch))
 
 
-async def _watch(copy: "MapCopy", watch: Watch) -> AsyncIterator[tuple[str, Any]]:
+async def _next_changes(copy: "MapCopy", watch: Watch) -> Changes | None:
+    """Return a watch's next page, or None once the node has closed."""
+
     def is_open() -> bool:
         return copy.node.phase != "closed"
 
-    while is_open():
-        try:
-            changes = await copy.changes(watch.cursor, None)
-        except NodeClosed:
-            if is_open():
-                raise
-        else:
-            for update in watch.updates(changes):
-                yield update
+    try:
+        return await copy.changes(watch.cursor, None) if is_open() else None
+    except NodeClosed:
+        if is_open():
+            raise
+        return None
 
 
 class BlockingSharedMap(_MapReader[_T]):
@@ -189,9 +229,7 @@ class BlockingSharedMap(_MapReader[_T]):
 
     def watch(self, pattern: str = "**") -> Iterator[tuple[str, _T | None]]:
         """See `SharedMap.watch`."""
-        updates = self._shared.watch(pattern)
-
-        async def read() -> tuple[str, _T | None] | None:
-            return await anext(updates, None)
-
-        return iter(lambda: self._wait(read()), None)
+        copy = self._get_copy()
+        watch = self._watch(copy, pattern)
+        # The watch advances in the caller's thread, so an interrupted wait drops no page.
+        return BlockingUpdates(watch, lambda: self._wait(_next_changes(copy, watch)))

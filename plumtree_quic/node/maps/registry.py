@@ -179,7 +179,7 @@ class Maps:
                     "differs from every writer's copy: check the clocks, or if the writers have "
                     "lost data, run `map export` here and `map import --replace` on a writer"
                 )
-            problems += copy.types.problems(copy.state.values)
+            problems += copy.types.problems()
             problems += sync.comparisons.problems(now)
             issues += [CallbackIssue(f"map {name!r}", problem=each) for each in problems]
         return issues
