@@ -1,17 +1,28 @@
-"""Finds valid policy rules that do not mean what they appear to mean."""
+"""Finds policy rules that do not mean what they appear to mean.
+
+policy_errors.py rejects those that leave a guard open. The others cause a warning.
+"""
 
 import functools
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 
 from plumtree_quic.config.pattern_lint import lint_policy_pattern
-from plumtree_quic.config.patterns import PatternTree, compile_patterns
-from plumtree_quic.errors import Diagnostic, quote
+from plumtree_quic.config.patterns import PatternTree, Topic, compile_patterns
+from plumtree_quic.errors import ConfigError, Diagnostic, quote
+from plumtree_quic.ids import NodeId
 from plumtree_quic.security.rules import ALL_ACTIONS, RPC_ACTIONS, TOPIC_ACTIONS, Rule
 
 # The actions that each list of a rule limits.
 _LIMITED_ACTIONS = {"topics": TOPIC_ACTIONS, "handlers": RPC_ACTIONS}
+# Obviously valid patterns skip the slower checks.
+_PLAIN_IDENTITY = re.compile(r"(/([\w*-]|(?<=\w)\.(?=\w)){1,63})+", re.ASCII)
+
+
+class UnmatchablePattern(Diagnostic):
+    """Says that an identity pattern can never match."""
 
 
 class MisleadingRule(Diagnostic):
@@ -31,31 +42,74 @@ def lint_rules(
     for kind, rules in (("allow", allow), ("deny", deny)):
         for number, rule in enumerate(rules):
             label = f"{name}: {kind}[{number}]"
-            warnings = [*_mistyped_values(rule, label), *_unlimited_actions(rule, label, kind)]
+            if kind == "allow":
+                warnings = [
+                    *unknown_actions(rule, label),
+                    *mistyped_names(rule, label, "topics"),
+                    *mistyped_names(rule, label, "handlers"),
+                ]
+            else:
+                warnings = list(unlimited_actions(rule, label, kind))
             if "read" in rule.may:
                 warnings += _public_topics(rule, label, private_topics)
             if kind == "allow":
                 warnings += _public_handlers(rule, label, private_handlers)
                 warnings += _ineffective_limits(rule, number, label, grants)
-            else:
-                warnings += _partial_globstars(rule, label)
             yield from map(MisleadingRule, warnings)
 
 
-def _mistyped_values(rule: Rule, label: str) -> Iterator[str]:
-    for key in ("identities", "may", *_LIMITED_ACTIONS):
-        values = getattr(rule, key)
-        if isinstance(values, str):
-            yield f"{label}.{key} is a string instead of a list; write [{values!r}]"
-        elif key == "may" and (unknown := set(values).difference(ALL_ACTIONS)):
-            yield f"{label}.may: {_join(unknown)} is ignored; choose from {', '.join(ALL_ACTIONS)}"
-        elif key in _LIMITED_ACTIONS:
-            for pattern in values or ():
-                if problem := lint_policy_pattern(pattern, key.removesuffix("s")):
-                    yield f"{label}.{key}: {quote(pattern)} {problem}"
+def lint_identity(pattern: str) -> str:
+    """Return "problem; suggestion" if an identity pattern looks like a mistake, or ""."""
+    if _PLAIN_IDENTITY.fullmatch(pattern):
+        return ""
+    if not pattern.startswith("/"):
+        path = "/" + pattern.removeprefix("spiffe://").partition("/")[2]
+        example = path if pattern.startswith("spiffe://") else "/node/*"
+        return f"is not a path; start it with '/', as in {example!r}"
+    if reason := _unmatchable_reason(pattern):
+        return UnmatchablePattern(f"can match no identity: {reason}")
+    if re.search(r"[-_]\.\*", pattern):  # probably meant as a regular expression
+        return f"treats the dot literally; write {pattern.replace('.*', '*')!r}"
+    return ""
 
 
-def _unlimited_actions(rule: Rule, label: str, kind: str) -> Iterator[str]:
+def _unmatchable_reason(pattern: str) -> str:
+    """Return why no identity can match this pattern, or "" if one can."""
+    if "#" in pattern:
+        return "patterns cannot name an instance; use deny_certificates.identities"
+    for segment in pattern[1:].split("/"):
+        try:
+            NodeId.parse(f"spiffe://domain/{segment.replace('*', 'x')}")
+        except ConfigError:
+            if not segment:
+                return "it has an extra slash"
+            if re.search(r"[,;\s]", segment):
+                return "quote each pattern separately"
+            return (
+                f"{segment!r} has characters other than letters, digits, '.', '_' and '-'; the "
+                "wildcards are * and **"
+            )
+        if segment.startswith(".*"):
+            return f"* needs no dot to match any text; write {pattern.replace('.*', '*')!r}"
+    return ""
+
+
+def unknown_actions(rule: Rule, label: str) -> Iterator[str]:
+    """Report the entries of `may` that are not actions."""
+    if unknown := set(rule.may).difference(ALL_ACTIONS):
+        yield f"{label}.may: {_join(unknown)} is ignored; choose from {', '.join(ALL_ACTIONS)}"
+
+
+def mistyped_names(rule: Rule, label: str, key: str) -> Iterator[str]:
+    """Report the suspicious patterns in "topics" or "handlers". A literal `Topic` is exempt."""
+    for pattern in getattr(rule, key) or ():
+        if isinstance(pattern, Topic):
+            continue
+        if problem := lint_policy_pattern(pattern, key.removesuffix("s")):
+            yield f"{label}.{key}: {quote(pattern)} {problem}"
+
+
+def unlimited_actions(rule: Rule, label: str, kind: str) -> Iterator[str]:
     """Report the actions that a rule's `topics` or `handlers` appear to limit, but do not."""
     limits = _limits(rule)
     if not limits:
@@ -95,16 +149,6 @@ def _public_handlers(rule: Rule, label: str, private: PatternTree[bool]) -> Iter
 
 def _partly_public(patterns: Iterable[str] | None, private: PatternTree[bool]) -> list[str]:
     return [each for each in patterns or () if each.strip("*") and not private.covers(each)]
-
-
-def _partial_globstars(rule: Rule, label: str) -> Iterator[str]:
-    for pattern in rule.identities:
-        if any("**" in segment and segment != "**" for segment in pattern.split("/")):
-            yield (
-                f"{label}.identities: {quote(pattern)} does not match longer paths, because ** "
-                "spans segments only if it stands alone; write * within a segment, and add a "
-                "pattern with /** for longer paths"
-            )
 
 
 def _ineffective_limits(

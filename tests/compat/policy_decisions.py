@@ -13,6 +13,8 @@ from plumtree_quic.security.policy_file import parse_policy
 
 LITERALS = ["a", "b", "ab", "A"]
 SEGMENTS = [*LITERALS, *LITERALS, "*", "*", "**", "**", "a*", "*b", "*a*", "a**", "a.b", "a-.*"]
+# A deny rule with one of these is an error.
+MISTYPED = ("a**", "a-.*")
 ACTIONS = ["join", "relay", "publish", "read", "call", "serve"]
 
 
@@ -20,16 +22,19 @@ def path(rng, segments, separator):
     return separator.join(rng.choices(segments, k=rng.choice([1, 1, 2, 2, 3])))
 
 
-def patterns(rng, separator, prefix=""):
-    return [prefix + path(rng, SEGMENTS, separator) for _ in range(rng.randint(1, 2))]
+def patterns(rng, kind, separator, prefix=""):
+    segments = [each for each in SEGMENTS if kind == "allow" or each not in MISTYPED]
+    return [prefix + path(rng, segments, separator) for _ in range(rng.randint(1, 2))]
 
 
 def random_rule(rng, kind):
     may = rng.sample(ACTIONS, rng.randint(1, 2))
-    lines = [f"[[{kind}]]", f"identities = {patterns(rng, '/', '/')}", f"may = {may}"]
+    lines = [f"[[{kind}]]", f"identities = {patterns(rng, kind, '/', '/')}", f"may = {may}"]
+    # An allow rule must limit all of its actions or none.
+    is_limited = "relay" not in may and rng.random() < 0.7
     for key, actions in (("topics", {"publish", "read"}), ("handlers", {"call", "serve"})):
-        if actions.intersection(may) and rng.random() < 0.7:
-            lines.append(f"{key} = {patterns(rng, '.') if rng.random() < 0.95 else []}")
+        if actions.intersection(may) and (is_limited if kind == "allow" else rng.random() < 0.7):
+            lines.append(f"{key} = {patterns(rng, kind, '.') if rng.random() < 0.95 else []}")
     return "\n".join(lines)
 
 

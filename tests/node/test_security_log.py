@@ -242,8 +242,8 @@ async def test_reload_applies_the_policy_or_says_why_not(tmp_path, monkeypatch, 
         assert output.endswith(f"policy in use: {scene.policy}, digest {digest}\n")
         assert json.loads((await reload("--json"))[1])["policy"]["reloaded"] is False
 
-        mistyped = DENY_JOIN.replace("join", "publish") + 'topics = ["audit.>"]'
-        scene.policy.write_text(ALLOW_ALL + mistyped)
+        empty = DENY_JOIN.replace("join", "publish") + "topics = []"
+        scene.policy.write_text(ALLOW_ALL + empty)
         code, output = await reload()
         assert code == 0
         assert "\nwarning: " in output

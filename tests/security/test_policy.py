@@ -215,18 +215,18 @@ def test_unmatchable_pattern_fails_in_deny_and_warns_in_allow(pattern, hint):
 
 def test_unmatchable_pattern_explains_a_refused_join_however_it_is_worded(monkeypatch):
     reworded = policy_file.UnmatchablePattern("reworded")
-    monkeypatch.setattr(policy_file, "UnmatchablePattern", lambda _: reworded)
+    monkeypatch.setattr(policy_file, "lint_identity", lambda _: reworded)
     rule = 'allow = [{identities = ["/node/.*"], may = ["join"]}]'
-    with pytest.raises(ConfigError, match=r"does not allow this node to join .*; reworded$"):
+    with pytest.raises(ConfigError, match=r"does not allow this node to join .* reworded$"):
         Policy.from_toml(rule, "policy.toml", NodeId.parse("spiffe://prod/node/a"))
 
 
-def test_denied_identity_of_another_trust_domain_warns():
-    parsed = policy(
+def test_denied_identity_of_another_trust_domain_is_an_error():
+    error = error_for(
         '[deny_certificates]\nidentities = ["spiffe://prd/node/a", "spiffe://prod/b"]\n'
     )
-    (warning,) = parsed.warnings
-    assert "spiffe://prd/node/a cannot be a member" in warning
+    assert "spiffe://prd/node/a cannot be a member" in error
+    assert "write 'spiffe://prod/node/a'" in error
 
 
 def test_whitespace_around_a_pattern_is_stripped():
@@ -454,9 +454,8 @@ def test_rule_with_all_released_actions_is_valid():
     assert policy(rule("allow", list(ACTIONS))).may_relay(node("/node/web"))
 
 
-def test_ineffective_deny_entries_warn():
-    regex = policy('[[deny]]\nidentities = ["/node/old-.*"]\nmay = ["join"]')
-    assert "write '/node/old-*'" in regex.warnings[0]
+def test_empty_deny_lists_warn():
+    assert 'write ["**"]' in policy(rule("deny", ["publish"], topics=[])).warnings[0]
     assert "has no serials" in policy('[[deny_certificates.serials]]\nissuer = "CN=x"').warnings[0]
 
 
@@ -486,24 +485,21 @@ def test_ineffective_deny_entries_warn():
         (["(a|b)\\.x"], "list each alternative"),
         (["audit.{a,b}"], "list each alternative"),
         (["audit.[ab]?"], "list each alternative"),
-        ([], 'write ["**"]'),
     ],
 )
-def test_pattern_in_another_syntax_warns_with_the_correct_spelling(patterns, advice, caplog):
-    for parsed in (
-        policy(rule("deny", ["publish"], topics=patterns)),
-        policy(rule("allow", ["publish"], topics=patterns)),
-        private(["**"], rule("deny", ["call"], handlers=patterns)),
-    ):
-        [warning] = parsed.warnings
-        assert advice in warning
-        assert warning in caplog.messages
+def test_pattern_in_another_syntax_fails_in_deny_and_warns_in_allow(patterns, advice, caplog):
+    assert advice in error_for(rule("deny", ["publish"], topics=patterns))
+    with pytest.raises(ConfigError, match=re.escape(advice)):
+        private(["**"], rule("deny", ["call"], handlers=patterns))
+    [warning] = policy(rule("allow", ["publish"], topics=patterns)).warnings
+    assert advice in warning
+    assert warning in caplog.messages
 
 
 def test_ordinary_patterns_cause_no_warning():
     topics = ["", "*", "**", "a.*", "a.**.b", "eu-*-x", "a/b", "my topic", "c++", "$SYS.x", "ü"]
     assert policy(rule("deny", ["publish"], topics=topics)).warnings == ()
-    handler_rule = rule("deny", ["call"], handlers=["payments/charge"])
+    handler_rule = rule("allow", ["call"], handlers=["payments/charge"])
     assert "matches no handler" in private(["**"], handler_rule).warnings[0]
 
 

@@ -28,20 +28,19 @@ def rule(may, kind="allow", identities=("/node/web",), **lists):
 
 
 BASE = 'private_topics = ["**"]\nprivate_handlers = ["**"]\n' + rule("join", identities=["/node/*"])
-MIXED = rule("publish call", topics=["stats.*"])
+MIXED = rule("publish call", "deny", topics=["stats.*"])
 
 
 def load(text):
     return Policy(**parse_policy(text, "policy.toml", None))
 
 
-@pytest.mark.parametrize("kind", ["allow", "deny"])
 @pytest.mark.parametrize(("limited", "other"), list(itertools.permutations(LISTS, 2)))
-def test_rule_warns_exactly_if_it_applies_to_unlisted_names(kind, limited, other):
-    text = BASE + rule(f"{limited} {other}", kind, **{LISTS[limited]: ["stats.*"]})
+def test_deny_rule_warns_exactly_if_it_applies_to_unlisted_names(limited, other):
+    text = BASE + rule(f"{limited} {other}", "deny", **{LISTS[limited]: ["stats.*"]})
     policy = load(text)
     verdict = policy.explain(WEB, other, "vault.unseal")
-    assert len(policy.warnings) == verdict[1].startswith(kind) == (LISTS[limited] != LISTS[other])
+    assert len(policy.warnings) == verdict[1].startswith("deny") == (LISTS[limited] != LISTS[other])
     for warning in policy.warnings:
         assert f"'{other}' for all {LISTS[other]}" in warning
         explicit = load(text + re.search(r"write (.*) if you mean", warning)[1])
@@ -51,10 +50,6 @@ def test_rule_warns_exactly_if_it_applies_to_unlisted_names(kind, limited, other
 
 
 MISLEADING = {
-    "allows 'relay' regardless of its topics": (
-        rule("relay publish", topics=["a"]),
-        rule("relay") + rule("publish", topics=["a"]),
-    ),
     "denies 'join' regardless of its handlers": (
         rule("join call", "deny", handlers=["a"]),
         rule("join", "deny") + rule("call", "deny", handlers=["a"]),
@@ -66,10 +61,6 @@ MISLEADING = {
     "narrow allow[2]": (
         rule("call", handlers=["a.b*"]) + rule("call", handlers=["a.**"]),
         rule("call", handlers=["a.b*"]) + rule("call", handlers=["a.c"]),
-    ),
-    "does not match longer paths": (
-        rule("join", "deny", ["/ns/test**"]),
-        rule("join", "deny", ["/ns/test*", "/ns/test*/**"]),
     ),
 }
 
@@ -107,8 +98,6 @@ def test_unrelated_rules_are_not_compared(monkeypatch):
 @pytest.mark.parametrize(
     ("may", "topics", "expected"),
     [
-        ("call", ("stats",), "for all handlers"),
-        ("publish", "stats*", "is a string instead of a list"),
         ("publish", ("stats.>",), "another system's wildcard"),
         ("write", None, "'write' is ignored"),
     ],
@@ -131,7 +120,7 @@ async def test_node_warns_at_startup_and_when_the_file_changes(tmp_path, caplog)
     site = Site(tmp_path, "a")
     site.policy.write_text(BASE + MIXED)
     async with site.node("a"):
-        site.policy.write_text(BASE + rule("read serve", handlers=["stats.*"]))
+        site.policy.write_text(BASE + rule("read serve", "deny", handlers=["stats.*"]))
         await until(lambda: site.watches["a"].of("policy.changed"))
     assert caplog.text.count("for all handlers") == caplog.text.count("for all topics") == 1
 
@@ -141,7 +130,7 @@ def test_commands_warn_and_succeed(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     files = "--cert a.crt --key a.key --ca ca.crt --policy policy.toml"
     for command in (
-        "policy explain policy.toml /node/web call vault.unseal",
+        "policy explain policy.toml /node/web join",
         f"config check {files} --listen 127.0.0.1:0",
     ):
         assert run(command.split()) == 0
