@@ -295,9 +295,8 @@ def _run(runner: asyncio.Runner, loop: VirtualLoop, main: Coroutine[Any, Any, _T
     return result
 
 
-@contextlib.contextmanager
-def _patch_time(loop: VirtualLoop) -> Iterator[None]:
-    """Patch the `time` module to use the loop's clock in this thread and its executor jobs."""
+def _virtual_time_functions() -> dict[str, Any]:
+    """Return replacements for the functions of `time`, which use the calling thread's loop."""
     real_sleep = time.sleep
 
     # These look up the thread's loop on each call. A module that is first imported during one test
@@ -316,7 +315,7 @@ def _patch_time(loop: VirtualLoop) -> Iterator[None]:
         else:
             asyncio.run_coroutine_threadsafe(asyncio.sleep(seconds), thread_state.loop).result()
 
-    replacements: dict[str, Any] = {
+    return {
         "monotonic": patched_clock(time.monotonic, VirtualLoop.time),
         "monotonic_ns": patched_clock(time.monotonic_ns, lambda loop: int(loop.now * 1e9)),
         "perf_counter": patched_clock(time.perf_counter, VirtualLoop.time),
@@ -324,11 +323,29 @@ def _patch_time(loop: VirtualLoop) -> Iterator[None]:
         "time_ns": patched_clock(time.time_ns, lambda loop: int(loop.wall_time() * 1e9)),
         "sleep": sleep_virtually,
     }
-    originals = {name: getattr(time, name) for name in replacements}
+
+
+# Tests can run in several threads at once. The first patches `time`, and the last restores it.
+_patch_lock = threading.Lock()
+_patching_loops: set[VirtualLoop] = set()
+_real_time_functions: dict[str, Any] = {}
+
+
+@contextlib.contextmanager
+def _patch_time(loop: VirtualLoop) -> Iterator[None]:
+    """Patch the `time` module to use the loop's clock in this thread and its executor jobs."""
+    with _patch_lock:
+        if not _patching_loops:
+            replacements = _virtual_time_functions()
+            _real_time_functions.update({name: getattr(time, name) for name in replacements})
+            vars(time).update(replacements)
+        _patching_loops.add(loop)
     thread_state.loop = loop
-    vars(time).update(replacements)
     try:
         yield
     finally:
-        vars(time).update(originals)
         thread_state.loop = None
+        with _patch_lock:
+            _patching_loops.remove(loop)
+            if not _patching_loops:
+                vars(time).update(_real_time_functions)
