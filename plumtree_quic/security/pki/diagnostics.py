@@ -16,6 +16,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from plumtree_quic.errors import ConfigError, escape
 from plumtree_quic.ids import NodeId
+from plumtree_quic.security.pki.formats import parser_reason
 from plumtree_quic.security.pki.identity import (
     CLOCK_IS_WRONG,
     UNSUPPORTED_ISSUER_KEY,
@@ -57,7 +58,8 @@ def explain(
         text = _explain_chain(leaf, chain, anchors, ca_name, failed.detail)
     else:
         text = _explain_usages(leaf)
-    text = text or f"would be rejected by every peer: {failed.reason}; {REISSUE_HINT}"
+    detail = f" ({escape(failed.detail, ascii_only=True)[:120]})" if failed.detail else ""
+    text = text or f"would be rejected by every peer: {failed.reason}{detail}; {REISSUE_HINT}"
     return f"{cert_name} {text}"
 
 
@@ -86,7 +88,7 @@ def describe_key(public_key: object) -> str:
         suffix = f" with an exponent of {exponent.bit_length()} bits" if exponent > 1 << 32 else ""
         return f"RSA {public_key.key_size}{suffix}"
     if isinstance(public_key, Exception):
-        return "unknown"
+        return f"unknown ({parser_reason(public_key)})"
     return type(public_key).__name__.removesuffix("PublicKey")
 
 

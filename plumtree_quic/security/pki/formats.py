@@ -23,6 +23,12 @@ from cryptography.utils import CryptographyDeprecationWarning
 
 from plumtree_quic import structs
 from plumtree_quic.errors import CredentialsError, escape
+from plumtree_quic.security.pki.openssl_keys import (
+    MAX_PASSWORD_BYTES,
+    DecryptionError,
+    load_encrypted_key,
+    load_key,
+)
 
 # The exceptions that `cryptography` raises for malformed input. Not all derive from ValueError.
 _PARSE_ERRORS = (
@@ -42,9 +48,15 @@ _ONLY_BASE64 = re.compile(rb"\W*+[A-Za-z0-9+/]{150,}+\W*+")
 # `cfssl gencrl` writes DER in base64, without BEGIN and END lines.
 _CFSSL_CRL = re.compile(rb"MI[A-Za-z0-9+/]{150,}+=*\s*")
 _ESCAPED_NEWLINE = re.compile(rb"-----BEGIN [A-Z0-9 ]{1,40}-----\\[rn]")
+# The headers of a key with traditional PEM encryption (RFC 1421).
+_ENCRYPTION_HEADERS = re.compile(rb"\s*Proc-Type: *4,ENCRYPTED\s+DEK-Info: *(\S+)")
+# The OpenSSH parser quotes unknown fields as bytes. In a damaged file, they can overlap the key.
+_QUOTED_BYTES = re.compile(r":? *\b(?:bytearray\()?b['\"].*", re.DOTALL)
 _SEQUENCE_TAG = b"\x30"  # every DER structure read here starts with this tag
 _CERTIFICATE_LABELS = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE", "PKCS7", "PKCS12")
 _CRL_LABEL = "X509 CRL"
+_ENCRYPTED_KEY_LABEL = "ENCRYPTED PRIVATE KEY"
+_OPENSSH_LABEL = "OPENSSH PRIVATE KEY"
 _CRL_FILE_NAME = re.compile(r"\.(crl|pem|der|r\d+)$", re.IGNORECASE)
 
 # File types that are commonly passed by mistake: PEM label suffix -> (description, hint).
@@ -80,15 +92,24 @@ class _Block:
     Attributes:
         label: The PEM label, the equivalent label for a non-PEM file, or "" if unknown.
         content: The DER bytes.
-        pem: The block in PEM form.
+        cipher: The DEK-Info header of a key with traditional PEM encryption.
         error: Why `content` is empty.
     """
 
     label: str
     content: bytes = attrs.field(repr=False)
-    pem: bytes = attrs.field(default=b"", repr=False)
     line: int = 1
     error: str = ""
+    cipher: bytes = b""
+
+    def to_pem(self, label: str) -> bytes:
+        """Return the block as regular PEM, whatever its layout in the file."""
+        headers = b"Proc-Type: 4,ENCRYPTED\nDEK-Info: %s\n\n" % self.cipher if self.cipher else b""
+        text = base64.b64encode(self.content)
+        # After headers, OpenSSL accepts only lines of 64 characters.
+        body = b"".join(text[start : start + 64] + b"\n" for start in range(0, len(text), 64))
+        marker = label.encode() + _DASHES + b"\n"
+        return b"".join((_BEGIN, marker, headers, body, _END, marker))
 
 
 _TRUNCATED_ERROR = "it has no END line"
@@ -126,7 +147,7 @@ def read_certificates(
         except CredentialsError:  # wrong password
             raise
         except _PARSE_ERRORS as error:
-            errors.append(f"{location} is damaged: {escape(str(error), ascii_only=True)[:100]}")
+            errors.append(f"{location} is damaged: {parser_reason(error)}")
         else:
             certificates += [cert for cert in parsed if cert not in certificates]
     if certificates:
@@ -168,33 +189,61 @@ def read_private_key(
         raise CredentialsError(f"{name} contains {_describe_mismatch(blocks, 'private key')}")
     if block.error == _TRUNCATED_ERROR:
         raise CredentialsError(f"{name} is truncated in its private key; copy it again")
-    is_legacy_encrypted = b"Proc-Type: 4,ENCRYPTED" in block.pem
-    is_encrypted = is_legacy_encrypted or block.label.startswith("ENCRYPTED")
+    is_encrypted = (
+        bool(block.cipher)
+        or block.label.startswith("ENCRYPTED")
+        or _is_encrypted_key(block.content)
+    )
     if is_encrypted and not password_bytes:
         raise CredentialsError(f"{name} is encrypted; set key_password or PLUMTREE_KEY_PASSWORD")
-    is_ssh = block.label.startswith("OPENSSH")
-    if password_bytes and not is_encrypted and not is_ssh:
-        if not password_is_shared:
-            raise CredentialsError(f"{name} is not encrypted; omit key_password")
+    is_password_unused = bool(password_bytes) and not is_encrypted and block.label != _OPENSSH_LABEL
+    if is_password_unused:
         password_bytes = None
+    if password_bytes and len(password_bytes) > MAX_PASSWORD_BYTES:
+        raise CredentialsError(
+            f"key_password is longer than {MAX_PASSWORD_BYTES:,} bytes; encrypt {name} with a "
+            "shorter one"
+        )
     try:
-        if is_ssh:
-            # cryptography 51 adds a type that only SSH has. The callers check the type.
-            ssh_key = serialization.load_ssh_private_key(block.pem, password_bytes)
-            return cast(PrivateKeyTypes, ssh_key)
-        if is_legacy_encrypted:
-            return serialization.load_pem_private_key(block.pem, password_bytes)
-        return serialization.load_der_private_key(block.content, password_bytes)
-    except UnsupportedAlgorithm:
-        raise CredentialsError(
-            f"{name}: unsupported key type; use P-256, P-384, P-521, Ed25519 or RSA"
-        ) from None
-    except (ValueError, TypeError):
-        raise CredentialsError(
-            f"{name} cannot be decrypted: {_wrong_password_message(password_bytes)}"
-            if is_encrypted
-            else f"{name} has a damaged private key; copy it again, or issue a new certificate"
-        ) from None
+        parsed = _parse_key(block, password_bytes)
+    except (UnsupportedAlgorithm, NotImplementedError) as error:
+        message = (
+            f"{name}: unsupported key type ({parser_reason(error)}); use P-256, P-384, P-521, "
+            "Ed25519 or RSA"
+        )
+    except DecryptionError as error:
+        message = f"{name} cannot be decrypted: {_wrong_password_message(password_bytes, error)}"
+    except (ValueError, TypeError) as error:
+        message = (
+            f"{name} has a damaged private key ({parser_reason(error)}); copy it again, or issue "
+            "a new certificate"
+        )
+    else:
+        if not is_password_unused or password_is_shared:
+            return parsed
+        message = f"{name} is not encrypted; omit key_password"
+    # Raise outside the handlers: a chained error could quote the key.
+    raise CredentialsError(message)
+
+
+def _parse_key(block: _Block, password: bytes | None) -> PrivateKeyTypes:
+    if block.error:
+        raise ValueError(block.error)
+    if block.label == _OPENSSH_LABEL:
+        # cryptography 51 adds a type that only SSH has. The callers check the type.
+        key = serialization.load_ssh_private_key(block.to_pem(block.label), password)
+        return cast(PrivateKeyTypes, key)
+    if password is None:
+        return load_key(block.content)
+    label = block.label if block.cipher else _ENCRYPTED_KEY_LABEL
+    return load_encrypted_key(block.to_pem(label), password)
+
+
+def parser_reason(error: Exception) -> str:
+    """Return a parser's error for use in a message: short, escaped and without quoted input."""
+    # In our messages, a semicolon separates the problem from the fix.
+    reason = _QUOTED_BYTES.sub("", str(error)).replace("; ", ", ").rstrip(".")
+    return escape(reason, ascii_only=True)[:120]
 
 
 def extract_crls(content: bytes, name: str) -> list[bytes]:
@@ -210,8 +259,16 @@ def extract_crls(content: bytes, name: str) -> list[bytes]:
         if _CFSSL_CRL.fullmatch(content):
             return [base64.b64decode(content)]
     content = _plain_content(content, name)
-    if _BEGIN in content:
-        return [block.content for block in _pem_blocks(content) if block.label == _CRL_LABEL]
+    blocks = _pem_blocks(content)
+    ders = [block.content for block in blocks if block.label == _CRL_LABEL]
+    # A block that has lost all or part of its BEGIN line is a damaged CRL too.
+    ders += [b""] * (content.count(_END + _CRL_LABEL.encode()) - len(ders))
+    earlier_lines, _, last_line = content.rpartition(b"\n")
+    is_cut_off = bool(last_line) and (_BEGIN + _CRL_LABEL.encode() + _DASHES).startswith(last_line)
+    if is_cut_off and (blocks or not earlier_lines):
+        ders.append(b"")
+    if blocks or ders:
+        return ders
     return [content] if _CRL_FILE_NAME.search(name) or not _is_text(content) else []
 
 
@@ -258,7 +315,10 @@ def _split_blocks(content: bytes, name: str, content_type: str) -> list[_Block]:
         raise CredentialsError(f"{name} is empty; it must contain a PEM {content_type}")
     if _BEGIN in content:
         return _pem_blocks(content)
-    return [_Block(_detect_label(content), content)]
+    label = _detect_label(content)
+    if not label and content.startswith(_SEQUENCE_TAG) and not _is_text(content):
+        label = content_type.upper()  # damaged DER, so let the parser say what is wrong
+    return [_Block(label, content)]
 
 
 def _pem_blocks(content: bytes) -> list[_Block]:
@@ -276,16 +336,18 @@ def _pem_block(part: bytes, line: int) -> _Block:
     label_text = label[:40].decode("ascii", "replace")
     end = _END + label + _DASHES
     body, end_marker, _ = rest.partition(end)
-    pem = b"".join((_BEGIN, label, _DASHES, body, end, b"\n"))
     if not end_marker:
-        return _Block(label_text, b"", pem, line, _TRUNCATED_ERROR)
+        return _Block(label_text, b"", line, _TRUNCATED_ERROR)
+    cipher = b""
+    if label.endswith(b"PRIVATE KEY") and (headers := _ENCRYPTION_HEADERS.match(body)):
+        cipher = headers[1]
+        body = body[headers.end() :]
     try:
         # Strip all whitespace, because some tools join or indent lines.
-        return _Block(
-            label_text, base64.b64decode(b"".join(body.split()), validate=True), pem, line
-        )
+        content = base64.b64decode(b"".join(body.split()), validate=True)
     except binascii.Error as error:
-        return _Block(label_text, b"", pem, line, f"not base64: {error}")
+        return _Block(label_text, b"", line, f"not base64: {error}", cipher)
+    return _Block(label_text, content, line, cipher=cipher)
 
 
 def _describe_mismatch(blocks: Sequence[_Block], content_type: str) -> str:
@@ -302,6 +364,10 @@ def _describe_mismatch(blocks: Sequence[_Block], content_type: str) -> str:
 _PKCS7_SIGNED_DATA_OID = bytes.fromhex("06092a864886f70d010702")
 _REJECTED_USES_TAG = 0xA0  # the list of rejected uses in OpenSSL's trust settings
 _PKCS12_VERSION = b"\x02\x01\x03\x30"
+# PKCS#8, PKCS#1 and SEC 1 keys all start with a version number of 0 or 1.
+_KEY_VERSIONS = (b"\x02\x01\x00", b"\x02\x01\x01")
+# The OID prefixes of the password-based encryption schemes in PKCS#5 and PKCS#12.
+_ENCRYPTION_OIDS = (bytes.fromhex("06092a864886f70d0105"), bytes.fromhex("060a2a864886f70d010c01"))
 _KUBERNETES_SECRET = re.compile(rb"\bkind\"?: *\"?Secret\b")
 _JAVA_KEYSTORE_MAGIC = (b"\xfe\xed\xfe\xed", b"\xce\xce\xce\xce")
 _DER_PARSERS: tuple[tuple[str, Callable[[bytes], object]], ...] = (
@@ -325,21 +391,21 @@ def _detect_label(content: bytes) -> str:
         return "PKCS12"
     if prefix.startswith(_PKCS7_SIGNED_DATA_OID):
         return "PKCS7"
-    try:
-        serialization.load_der_private_key(content, None)
+    if prefix.startswith(_KEY_VERSIONS):
         return "PRIVATE KEY"
-    except TypeError:
-        return "ENCRYPTED PRIVATE KEY"
-    except UnsupportedAlgorithm:
-        return "PRIVATE KEY"
-    except ValueError:
-        pass
+    if _is_encrypted_key(content):
+        return _ENCRYPTED_KEY_LABEL
     for label, parse in _DER_PARSERS:
         with contextlib.suppress(*_PARSE_ERRORS), warnings.catch_warnings():
             warnings.simplefilter("ignore")
             parse(content)
             return label
     return ""
+
+
+def _is_encrypted_key(der: bytes) -> bool:
+    """Whether this is an EncryptedPrivateKeyInfo (RFC 5958), which starts with its scheme."""
+    return _value_prefix(_value_prefix(der)).startswith(_ENCRYPTION_OIDS)
 
 
 def _parse_block(block: _Block, name: str, password: bytes | None) -> Sequence[x509.Certificate]:
@@ -380,26 +446,27 @@ def _parse_certificate(der: bytes) -> x509.Certificate:
     return cert
 
 
-def _wrong_password_message(password: bytes | None) -> str:
+def _wrong_password_message(password: bytes | None, error: Exception) -> str:
     """Return an error message for a wrong password, without revealing the password."""
+    problem = f"key_password is wrong, or the file is damaged ({parser_reason(error)})"
     text = password or b""
     if len(text) > 2 and text[0] == text[-1] and text[:1] in (b'"', b"'"):
-        return "key_password is wrong; remove the quotes, which Docker keeps in env file values"
+        return f"{problem}; remove the quotes, which Docker keeps in env file values"
     if text != text.strip():
-        return "key_password is wrong; it has leading or trailing whitespace (echo adds a newline)"
-    return "key_password is wrong"
+        return f"{problem}; the password has leading or trailing whitespace (echo adds a newline)"
+    return problem
 
 
 def _load_pkcs12(der: bytes, name: str, password: bytes | None) -> pkcs12.PKCS12KeyAndCertificates:
     try:
         return pkcs12.load_pkcs12(der, password)
-    except _PARSE_ERRORS:
+    except _PARSE_ERRORS as error:
         raise CredentialsError(
-            f"{name} (PKCS#12) cannot be decrypted: {_wrong_password_message(password)}"
+            f"{name} (PKCS#12) cannot be decrypted: {_wrong_password_message(password, error)}"
             if password
-            else f"{name} is password-protected PKCS#12; set key_password or "
-            f"PLUMTREE_KEY_PASSWORD, or convert it to PEM: openssl pkcs12 -nodes -in {name} -out "
-            "NEW.pem"
+            else f"{name} is password-protected PKCS#12, or damaged ({parser_reason(error)}); set "
+            "key_password or PLUMTREE_KEY_PASSWORD, or convert it to PEM: openssl pkcs12 -nodes "
+            f"-in {name} -out NEW.pem"
         ) from None
 
 

@@ -185,7 +185,9 @@ def test_encrypted_key_loads_only_with_the_right_password(form):
     assert "guess" not in str(caught.value)
     with pytest.raises(CredentialsError, match="remove the quotes, which Docker keeps in env file"):
         QuicConfig.from_pem(**files, key_password='"secret"')
-    with pytest.raises(CredentialsError, match=r"(encrypted|protected PKCS#12); set key_password"):
+    with pytest.raises(
+        CredentialsError, match=r"(encrypted|protected PKCS#12.*); set key_password"
+    ):
         QuicConfig.from_pem(**files)
 
 
@@ -208,7 +210,7 @@ def test_one_pkcs12_file_serves_as_certificate_and_key():
     quic = QuicConfig.from_pem(cert=both, key=both, ca=PKI.ca_pem, key_password="secret")
     assert quic.credentials.chain_der == A.chain_der
     with pytest.raises(
-        CredentialsError, match=r"^cert is password-protected PKCS#12; set key_password"
+        CredentialsError, match=r"^cert is password-protected PKCS#12, .*; set key_password"
     ):
         QuicConfig.from_pem(cert=both, key=both, ca=PKI.ca_pem)
 
