@@ -35,7 +35,7 @@ from plumtree_quic.security.pki.credentials import (
     load_certificates,
     read_file,
 )
-from plumtree_quic.security.pki.crl import read_crls
+from plumtree_quic.security.pki.crl import DEFAULT_CRL_NAME, read_crls
 from plumtree_quic.security.pki.diagnostics import (
     REISSUE_HINT,
     describe_key,
@@ -170,7 +170,7 @@ def renew(out: str, days: int | None, crl: bool, names: tuple[str, ...]) -> None
             is_capped = issued.not_after == ca.cert.not_valid_after_utc
             click.echo(_format_issued(out, issued) + (", when the CA expires" if is_capped else ""))
         if crl:
-            path = Path(out, "ca.crl")
+            path = Path(out, DEFAULT_CRL_NAME)
             outcome = "renewed" if path.exists() else "created"
             ca.renew_crl(days=days)
             click.echo(f"{path}: {outcome}")
@@ -183,8 +183,9 @@ def renew(out: str, days: int | None, crl: bool, names: tuple[str, ...]) -> None
 def revoke(out: str, days: int, names: tuple[str, ...]) -> None:
     """Add the certificates of NAME... to the CA's revocation list, DIR/ca.crl.
 
-    Nodes started with --crl DIR/ca.crl check the file once per second. They disconnect revoked
-    nodes and reject their connections and signatures. Entries are never removed.
+    Copy that file to every host, beside the node's CA file or to its --crl path. Nodes check it
+    once per second. They disconnect revoked nodes and reject their connections and signatures.
+    Entries are never removed.
 
     Every unexpired certificate of NAME is revoked, including those that `certs renew` or --force
     replaced. They are recorded in DIR/ca.index, except by releases before 0.6.0. If DIR/NAME.crt is
@@ -205,6 +206,7 @@ def revoke(out: str, days: int, names: tuple[str, ...]) -> None:
         click.echo(
             f"certificates: {report.revoked} revoked, {report.already_revoked} already revoked"
         )
+        click.echo(f"copy {path} to every host, beside the node's CA file or to its --crl path")
     for warning in report.warnings:
         click.echo(f"warning: {escape(warning)}", err=True)
     if uncertain := [name for name in names if not ca.has_full_record(name)]:
@@ -266,8 +268,7 @@ def _inspect(path: Path, ca_file: str | None, crl: str | None, trust_domain: str
     _print_field("issuer", _sanitize(leaf.issuer.rfc4514_string()))
     _print_field("serial", f"{leaf.serial_number:x}")
     ca_path = Path(ca_file) if ca_file is not None else path.parent / "ca.crt"
-    default_crl = ca_path.parent / "ca.crl"
-    crl_path = Path(crl) if crl is not None else default_crl if default_crl.exists() else None
+    crl_path = Path(crl) if crl is not None else None
     expiring = _first_to_expire(leaf, chain, ca_path, crl_path)
     _print_field("valid", _format_validity(expiring))
     if expiring != leaf:
@@ -295,13 +296,25 @@ def _inspect(path: Path, ca_file: str | None, crl: str | None, trust_domain: str
     return True
 
 
+def _load_revocation(
+    ca_path: Path,
+    crl_path: Path | None,
+    anchors: Sequence[x509.Certificate],
+    intermediates: Sequence[x509.Certificate] = (),
+) -> Revocation:
+    """Load the CRLs that a node with these paths would use."""
+    is_default = crl_path is None
+    files = read_crls(crl_path or ca_path.parent / DEFAULT_CRL_NAME, is_default=is_default)
+    return Revocation.load(files, anchors, intermediates=intermediates, is_default=is_default)
+
+
 def _first_to_expire(
     leaf: x509.Certificate, chain: Sequence[x509.Certificate], ca_path: Path, crl_path: Path | None
 ) -> x509.Certificate:
     """Like `first_to_expire`, but consider the whole file if it has no path to a CA."""
     try:
         anchors, _ = load_anchors(read_file(ca_path), str(ca_path), _password_from_environment())
-        revocation = Revocation.load(read_crls(crl_path) if crl_path else (), anchors)
+        revocation = _load_revocation(ca_path, crl_path, anchors)
         return first_to_expire(
             leaf, chain, anchors, revocation, datetime.datetime.now(datetime.UTC)
         )
@@ -350,15 +363,15 @@ def _validate(
     if problem := chain_size_problem(leaf, chain):
         _print_field("check", f"REJECTED when the node loads it: {problem}")
         return False
-    if crl_path is None:
+    if ca_path is None:
         return True
-    revocation = Revocation.load(read_crls(crl_path), anchors, intermediates=verified_chain[1:])
+    revocation = _load_revocation(ca_path, crl_path, anchors, verified_chain[1:])
     choice = choose_chain(leaf, chain, anchors, now, revocation.severity_at(now))
     result = revocation.check(choice.decisive, now)
     for problem in dict.fromkeys(filter(None, (*revocation.problems, result.reason))):
         _print_field("CRL", _sanitize(problem))
     if result.is_rejected:
-        reason = f"{path} is revoked: nodes started with --crl {crl_path} reject it"
+        reason = f"{path} is revoked: nodes that have this CRL reject it"
         _print_rejection(Step.REVOCATION, Alert.CERTIFICATE_REVOKED, f"{reason}; {REISSUE_HINT}")
         return False
     return True

@@ -225,7 +225,7 @@ def _check_credentials(settings: Settings) -> Generator[Finding, None, Credentia
             yield _finding(check, Severity.WARNING, warning)
     if not any(isinstance(warning, ExposedKey) for warning in quic.warnings):
         yield _passed("key file", f"{settings.node.key} is accessible only to its owner")
-    if settings.node.crl is not None:
+    if credentials.revocation.crls:
         yield from _check_revocation(credentials, settings, now)
     return credentials
 
@@ -256,6 +256,8 @@ def _check_revocation(
             yield Finding("revocation", Severity.WARNING, message, fix)
     if not any(problems) and not any(crl.is_overdue(now) for crl in crls):
         message = f"{settings.node.crl} is up to date and does not list our certificate"
+        if not revocation.is_configured:
+            message = f"{revocation.crls[0].source} does not revoke our certificate"
         if crls:
             message += f"; the CRL from {crls[0].name!a} {crls[0].describe(now)}"
         yield _passed("revocation", message)

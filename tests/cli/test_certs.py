@@ -196,6 +196,12 @@ def test_reissued_certificate_of_a_revoked_name_is_valid(out):
     assert not revoked(out, "a")
 
 
+def test_revoke_says_where_to_copy_the_crl(out, capsys):
+    run(["certs", "--out", str(out), "a"])
+    assert run(["certs", "revoke", "--out", str(out), "a"]) == 0
+    assert f"copy {out / 'ca.crl'} to every host" in capsys.readouterr().out
+
+
 def test_revoke_without_a_name_creates_or_renews_the_crl(out, capsys):
     run(["certs", "--out", str(out), "a", "b"])
     seen = []
@@ -248,7 +254,11 @@ def test_revoke_usage_error_is_one_line(out, capsys, arguments):
 def test_revoke_help_explains_the_workflow(capsys):
     assert run(["certs", "revoke", "--help"]) == 0
     text = " ".join(capsys.readouterr().out.split())
-    for expected in ("--crl DIR/ca.crl", "Every unexpired certificate of NAME", "--days"):
+    for expected in (
+        "Copy that file to every host",
+        "Every unexpired certificate of NAME",
+        "--days",
+    ):
         assert expected in text
 
 
@@ -359,7 +369,7 @@ def test_inspect_reports_revocation(out, tmp_path, capsys):
     assert run(["certs", "inspect", str(out / "a.crt")]) == 1
     text = capsys.readouterr().out
     assert "REJECTED at step 11" in text
-    assert f"--crl {out / 'ca.crl'}" in text
+    assert f"{out / 'ca.crl'} revokes the certificate" in text
     # An invalid CRL next to the CA is reported, and --crl selects another file.
     (tmp_path / "other.crl").write_bytes((out / "ca.crl").read_bytes())
     (out / "ca.crl").write_bytes(b"nonsense")

@@ -283,9 +283,9 @@ def test_unknown_or_invalid_path_revokes_nothing():
 
 def test_revoke_counts_each_certificate_once(capsys):
     assert [cli("a b"), cli("renew a"), cli("revoke a /node/a")] == [0, 0, 0]
-    assert capsys.readouterr().out.endswith("\ncertificates: 2 revoked, 0 already revoked\n")
+    assert "\ncertificates: 2 revoked, 0 already revoked\n" in capsys.readouterr().out
     assert cli("revoke a b") == 0
-    assert capsys.readouterr().out.endswith("\ncertificates: 1 revoked, 2 already revoked\n")
+    assert "\ncertificates: 1 revoked, 2 already revoked\n" in capsys.readouterr().out
     assert cli("revoke") == 0
     assert capsys.readouterr().out.endswith("ca.crl: renewed\n")
 

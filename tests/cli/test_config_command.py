@@ -178,7 +178,7 @@ def test_rewording_a_warning_does_not_change_its_check_or_verdict(capsys, monkey
 
 
 def test_policy_pattern_in_a_foreign_syntax_warns(capsys):
-    rule = '[[deny]]\nidentities = ["/node/b"]\nmay = ["publish"]\ntopics = ["audit.>"]\n'
+    rule = '[[allow]]\nidentities = ["/b"]\nmay = ["publish"]\ntopics = ["audit.>"]\n'
     Path("policy.toml").write_text(ALLOW_ALL + rule)
     [(verdict, text)] = run_check(capsys, "--policy", "policy.toml")["policy"]
     assert verdict == "warning"
@@ -199,7 +199,7 @@ def test_fail_closed_reports_the_invalid_crl_and_not_a_revocation(capsys, ca):
     Path("lists/ca.crl").write_bytes(ca.revoke().read_bytes())
     Path("lists/next.crl").write_text("<html>404")
     findings = run_check(capsys, "--crl", "lists", "--crl-on-stale", "closed")
-    [(verdict, text)] = findings["revocation"]
+    [(verdict, text)] = findings["certificate"]
     assert verdict == "failure"
     assert "lists/next.crl" in text
     assert "revokes" not in text
@@ -214,9 +214,24 @@ def test_issuer_without_a_crl_is_reported(capsys, on_stale, expected):
     assert text.startswith("no usable CRL from 'CN=test CA'")
 
 
-def test_invalid_crl_warns(capsys):
+def test_invalid_crl_fails(capsys):
     Path("lists.crl").write_text("nonsense")
-    assert run_check(capsys, "--crl", "lists.crl")["revocation"][0][0] == "warning"
+    [(verdict, text)] = run_check(capsys, "--crl", "lists.crl")["certificate"]
+    assert verdict == "failure"
+    assert "lists.crl: is not a valid CRL" in text
+
+
+def test_default_crl_is_checked_only_for_revocations(capsys, ca, monkeypatch):
+    assert run_check(capsys)["revocation"] == []
+    Path("certs/ca.crl").write_bytes(DevCa.create("other").revoke().read_bytes())
+    assert [verdict for verdict, _ in run_check(capsys)["revocation"]] == ["pass"]
+    Path("certs/ca.crl").unlink()
+    with monkeypatch.context() as patch:
+        patch.setattr("plumtree_quic.security.certs._now", lambda: utc(days=-2))
+        ca.revoke("b", days=1)
+    assert [verdict for verdict, _ in run_check(capsys)["revocation"]] == ["pass"]
+    ca.revoke("a")
+    assert [verdict for verdict, _ in run_check(capsys)["revocation"]] == ["failure"]
 
 
 def test_invalid_policy_and_wildcard_address_fail(capsys):

@@ -22,6 +22,7 @@ from plumtree_quic.cli.main import COMMANDS, group
 from plumtree_quic.config import Settings
 from plumtree_quic.config.keep_for import parse_keep_for
 from plumtree_quic.ids import NodeId
+from plumtree_quic.security.certs import DevCa
 from tests.rigs.kustomize import build, documents, identity
 from tests.rigs.pods import environment
 
@@ -347,7 +348,9 @@ def test_script_creates_a_secret_per_pod_and_keeps_existing_ones(tmp_path):
             kubernetes_validate.validate(each, "1.31", strict=True)
         return {
             each["metadata"]["name"]: [
-                b64decode(each["data"][key]) for key in ("tls.crt", "tls.key", "ca.crt")
+                b64decode(each["data"][key])
+                for key in ("tls.crt", "tls.key", "ca.crt", "ca.crl")
+                if key in each["data"]
             ]
             for each in secrets
         }
@@ -359,6 +362,8 @@ def test_script_creates_a_secret_per_pod_and_keeps_existing_ones(tmp_path):
         QuicConfig.from_pem(cert=cert, key=key, ca=ca).node_id for cert, key, ca in again.values()
     }
     assert ids == {f"spiffe://cluster.local/node/plumtree-{number}" for number in range(3)}
+    crl_path = DevCa.open(tmp_path / "ca").revoke("plumtree-2")
+    assert run_script("plumtree-0")["plumtree-0"][3] == crl_path.read_bytes()
 
 
 @pytest.mark.parametrize(

@@ -42,7 +42,10 @@ TARGETS = {
         "tests/security/pki/test_cert_path.py",
         "tests/security/pki/test_ca_versions.py",
     ),
-    "plumtree_quic/security/pki/formats.py": ("tests/security/pki/test_formats.py",),
+    "plumtree_quic/security/pki/formats.py": (
+        "tests/security/pki/test_formats.py",
+        "tests/security/pki/test_openssl_keys.py",
+    ),
     "plumtree_quic/net/engine/aioquic/tls.py": (
         "tests/net/engine/test_handshake.py",
         "tests/net/engine/test_key_exchange.py",
@@ -91,11 +94,15 @@ LISTED_ONLY = {
         "tests/security/pki/test_revocation.py",
         "tests/security/pki/test_revocation_openssl.py",
     ),
-    "plumtree_quic/security/pki/crl.py": ("tests/security/pki/test_revocation.py",),
+    "plumtree_quic/security/pki/crl.py": (
+        "tests/security/pki/test_revocation.py",
+        "tests/node/test_crl_files.py",
+    ),
     "plumtree_quic/node/rpc/authorization.py": ("tests/node/rpc/test_authorization.py",),
     "plumtree_quic/security/audit.py": ("tests/security/test_audit.py",),
     "plumtree_quic/security/pki/credentials.py": (
         "tests/node/test_reload.py",
+        "tests/node/test_crl_files.py",
         "tests/node/test_crl_reload.py",
         "tests/node/test_rotation.py",
     ),

@@ -89,7 +89,6 @@ PAIRS = {
     "postdated with a gap": (lasting(30, 1), lasting(30, 32), 1),
     "old delta": (lasting(30, 1, extensions=DELTA), lasting(30, 29), 0),
     "new delta": (lasting(30, 1), lasting(30, 29, extensions=DELTA), 1),
-    "forged": (lasting(30, 1), lasting(30, 29, key=OTHER.ca.key), 1),
     "untrusted": (lasting(30, 1, ca=OTHER.ca), lasting(30, 29), 0),
     "full replaces partition": (lasting(30, 1, extensions=scope("urn:a")), lasting(30, 29), 0),
     "two partitions": (
@@ -104,6 +103,13 @@ PAIRS = {
 def test_crl_is_overdue_unless_another_takes_over(load, name):
     *crls, expected = PAIRS[name]
     assert len(overdue(load(*crls))) == len(overdue(load(*reversed(crls)))) == expected
+
+
+def test_forged_crl_does_not_take_over(load, tmp_path):
+    config = load(genuine := lasting(30, 1))
+    (tmp_path / "ca.crl").write_bytes(genuine + lasting(30, 29, key=OTHER.ca.key))
+    assert config.reload()
+    assert len(overdue(config)) == 1
 
 
 @pytest.mark.parametrize("index", [0, 1])

@@ -1,6 +1,7 @@
 """A node that its peers reject keeps giving that reason, and does not blame the network."""
 
 import asyncio
+import shutil
 
 import pytest
 
@@ -43,7 +44,8 @@ def test_reason_lasts_for_as_long_as_a_peer_gives_it(
     monkeypatch.setattr(instance, "UdpSocket", network)
     site = Site(tmp_path, "a", "b")
     a = site.node("a")
-    site.crl = None  # b can learn of it only from a
+    # b has a copy that is never updated, so it can learn of the revocation only from a.
+    site.crl = shutil.copy(site.crl, tmp_path / "copy.crl")
     b = site.node("b", policy=None)
 
     async def main():

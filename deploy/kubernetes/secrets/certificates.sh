@@ -3,6 +3,7 @@
 #   certificates.sh DIR plumtree-0 plumtree-1 plumtree-2 | kubectl apply -f -
 # DIR holds the CA's key and the issued certificates, so anyone who can read it can impersonate any
 # node. Existing certificates are reused: to add a pod, add its name and run this again.
+# The Secrets include DIR/ca.crl if it exists, so run this after each `certs revoke` too.
 set -euo pipefail
 directory=${1:?usage: certificates.sh DIR POD...}
 shift
@@ -29,4 +30,7 @@ data:
   tls.key: $(base64 <"$directory/$pod.key" | tr -d '\n')
   ca.crt: $(base64 <"$directory/ca.crt" | tr -d '\n')
 YAML
+  if [[ -e $directory/ca.crl ]]; then
+    echo "  ca.crl: $(base64 <"$directory/ca.crl" | tr -d '\n')"
+  fi
 done

@@ -31,10 +31,17 @@ from plumtree_quic.config.textfiles import PIPE_TIMEOUT_S, read_bytes
 from plumtree_quic.errors import ConfigError, CredentialsError, Diagnostic, quote
 from plumtree_quic.ids import MAX_INSTANCE_BYTES, MAX_ZONE_BYTES, NodeId
 from plumtree_quic.security.pki.ca_versions import Certificates, Severity
-from plumtree_quic.security.pki.crl import MAX_CRL_FILE_BYTES, CrlFile, read_crls
+from plumtree_quic.security.pki.crl import (
+    DEFAULT_CRL_NAME,
+    MAX_CRL_FILE_BYTES,
+    CrlFile,
+    is_absent,
+    read_crls,
+)
 from plumtree_quic.security.pki.diagnostics import REISSUE_HINT, explain, is_ca
 from plumtree_quic.security.pki.formats import (
     is_pkcs12,
+    parser_reason,
     read_certificates,
     read_private_key,
     to_der,
@@ -146,7 +153,8 @@ class QuicConfig:
         ca_path: The trust anchors: the CAs that issue node certificates. During a CA rollover,
             include both the old and the new CA. An intermediate in this file is an anchor too.
         crl_path: A file or directory of certificate revocation lists (CRLs) in PEM or DER, one from
-            each root and intermediate CA. Hidden files are ignored.
+            each root and intermediate CA. Hidden files are ignored. By default, the node applies
+            the revocations in the ``ca.crl`` beside `ca_path`, whenever that file exists.
         crl_on_stale: What to do with a certificate if its issuer has no current CRL that covers it:
             "open" accepts it with a warning (fail open), and "closed" rejects it.
         key_password: The password for an encrypted key and for all PKCS#12 files.
@@ -157,12 +165,14 @@ class QuicConfig:
     A running node rereads the files every second and applies changes that are valid.
 
     Raises:
-        CredentialsError: The certificate, key or CA is unusable, or the CRLs cannot be read.
+        CredentialsError: The certificate, key or CA is unusable, or a CRL file is empty,
+            unreadable or damaged.
         ConfigError: Another argument is invalid, or Python is running with -O.
     """
 
     _paths: tuple[Path, ...] | None
     _crl_path: Path | None = None
+    _is_default_crl: bool = True
     _crl_on_stale: str = "open"
     _contents: _FileContents
     _last_read_contents: _FileContents | None
@@ -200,14 +210,17 @@ class QuicConfig:
         cert, key, ca = map(absolute_path, (cert_path, key_path, ca_path))
         self._paths = (Path(cert), Path(key), Path(ca))
         self._file_names = (cert.given, key.given, ca.given)
-        self._crl_path = Path(absolute_path(crl_path)) if crl_path is not None else None
+        self._is_default_crl = crl_path is None
+        self._crl_path = Path(ca).parent / DEFAULT_CRL_NAME
+        if crl_path is not None:
+            self._crl_path = Path(absolute_path(crl_path))
         self._crl_on_stale = crl_on_stale
         self._key_password = key_password
-        if self._crl_path is not None:
-            self._crls = read_crls(self._crl_path), ""
         contents, key_status = self._read_files(PIPE_TIMEOUT_S)
+        crls = read_crls(self._crl_path, is_default=self._is_default_crl)
+        self._crls = crls, ""
         self._load(
-            contents,
+            attrs.evolve(contents, crls=crls),
             file_names=self._file_names,
             key_password=key_password,
             trust_domain=trust_domain,
@@ -215,6 +228,8 @@ class QuicConfig:
             file_warnings=_key_mode_warnings(key.given, key_status),
             crl_on_stale=crl_on_stale,
         )
+        if damage := next(iter(self._credentials.revocation.unread.values()), ""):
+            raise CredentialsError(damage)
 
     @classmethod
     def from_settings(cls, settings: Settings) -> "QuicConfig":
@@ -249,7 +264,7 @@ class QuicConfig:
         trust_domain: str | None = None,
         cluster: str = "default",
     ) -> "QuicConfig":
-        """Create a QuicConfig from PEM data in memory.
+        """Create a QuicConfig from PEM data in memory. It has no CRLs.
 
         Raises:
             CredentialsError, ConfigError: As for the constructor.
@@ -363,6 +378,7 @@ class QuicConfig:
         old = self._credentials
         cert_name = self._file_names[0]
         candidate = QuicConfig.__new__(QuicConfig)
+        candidate._is_default_crl = self._is_default_crl
         candidate._load(
             contents,
             self._file_names,
@@ -414,8 +430,10 @@ class QuicConfig:
 
     @property
     def has_crls(self) -> bool:
-        """Whether `crl_path` is set."""
-        return self._crl_path is not None
+        """Whether `read_crls` has anything to do. The default CRL can appear at any time."""
+        if self._crl_path is None:
+            return False
+        return any(self._crls) or not is_absent(self._crl_path)
 
     def read_crls(self) -> None:
         """Read, parse and verify the CRLs for the next `poll`. Never raises.
@@ -428,7 +446,9 @@ class QuicConfig:
         previous_files = self._crls[0]
         credentials = self._credentials
         try:
-            files = read_crls(self._crl_path, previous_files, timeout_s=0.0)
+            files = read_crls(
+                self._crl_path, previous_files, timeout_s=0.0, is_default=self._is_default_crl
+            )
         except CredentialsError as error:
             self._crls = previous_files, f"{error}; keeping the previous CRLs"
             return
@@ -492,7 +512,12 @@ class QuicConfig:
             # Also use `warnings`: scripts that only validate files often do not configure logging.
             warnings.warn(file_warnings[-1], stacklevel=3)
         revocation = Revocation.load(
-            contents.crls, anchors, intermediates=path[1:], on_stale=crl_on_stale, previous=previous
+            contents.crls,
+            anchors,
+            intermediates=path[1:],
+            on_stale=crl_on_stale,
+            previous=previous,
+            is_default=self._is_default_crl,
         )
         if contents.crl_error:
             problems = (*revocation.problems, contents.crl_error)
@@ -684,6 +709,11 @@ def _split_chain(
     # The leaf is not always first: some tools put the CAs first or sort the file.
     public_key = key.public_key()
     leaf, *chain = sorted(certificates, key=lambda cert: public_key_of(cert) != public_key)
+    if isinstance(error := public_key_of(leaf), Exception):
+        raise CredentialsError(
+            f"{cert_name} has a damaged or unsupported public key ({parser_reason(error)}); "
+            f"{REISSUE_HINT}"
+        )
     if public_key_of(leaf) != public_key:
         raise CredentialsError(f"{key_name} does not match {cert_name}; were they issued together?")
     return leaf, intermediates_to_send(chain, cert_name)

@@ -6,6 +6,7 @@ revocation.py applies them to certificates.
 import datetime
 import functools
 import hashlib
+import os
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
@@ -21,6 +22,8 @@ from plumtree_quic.security.pki.formats import extract_crls
 from plumtree_quic.security.pki.identity import NOT_BEFORE_GRACE
 from plumtree_quic.security.pki.issuers import Signature, normalize_name
 
+DEFAULT_CRL_NAME = "ca.crl"
+"""The file that `certs revoke` writes. Without `crl_path`, a node reads it beside its CA file."""
 MAX_CRL_FILE_BYTES = 4 << 20
 MAX_FILES = 256
 # Limits on all files combined, because a running node rereads them every second.
@@ -180,7 +183,7 @@ class CrlFile:
 
     Attributes:
         crls: The CRLs that were parsed successfully.
-        is_damaged: Whether the file contains a CRL that cannot be parsed.
+        is_damaged: Whether the file lacks a CRL that it should have, or one cannot be parsed.
     """
 
     name: str
@@ -189,70 +192,102 @@ class CrlFile:
     is_damaged: bool
 
     @classmethod
-    def parse(cls, name: str, content: bytes) -> "CrlFile":
-        """Parse a file. Raises CredentialsError if it contains too many CRLs."""
+    def parse(cls, name: str, content: bytes, *, needs_crl: bool = False) -> "CrlFile":
+        """Parse a file. Raises CredentialsError if it contains too many CRLs.
+
+        Without `needs_crl`, it can be an unrelated file in the CRL directory, such as a README.
+        """
         crl_ders = extract_crls(content, name)
         crls = []
         if len(crl_ders) > MAX_CRLS:
-            raise CredentialsError(f"{name} (crl_path) contains more than {MAX_CRLS:,} CRLs")
+            raise CredentialsError(f"{name} contains more than {MAX_CRLS:,} CRLs")
         for der in crl_ders:
             try:
                 crls.append(Crl.parse(name, der))
             except Exception:  # noqa: S112 - reported as `is_damaged`
                 continue
-        # `crl_ders` omits a PEM block that has lost its BEGIN line.
-        expected_count = max(len(crl_ders), content.count(b"-----END X509 CRL"))
-        return cls(name, content, tuple(crls), len(crls) < expected_count)
+        return cls(name, content, tuple(crls), len(crls) < max(len(crl_ders), needs_crl))
 
 
 def read_crls(
-    path: Path, previous: Sequence[CrlFile] = (), timeout_s: float = PIPE_TIMEOUT_S
+    path: Path,
+    previous: Sequence[CrlFile] = (),
+    timeout_s: float = PIPE_TIMEOUT_S,
+    *,
+    is_default: bool = False,
 ) -> tuple[CrlFile, ...]:
     """Read and parse the file at `path`, or every file in that directory. This call blocks.
 
     Files that are unchanged since `previous` are not parsed again. `timeout_s` applies to pipes.
+    With `is_default`, no setting names the path, so it need not exist.
 
     Raises:
         CredentialsError: The path is missing or unreadable, or exceeds a limit.
     """
+    if is_default and is_absent(path):
+        return ()
+    role = "the CRL beside ca_path" if is_default else "crl_path"
     cached = {entry.name: entry for entry in previous}
     files: list[CrlFile] = []
-    for name, content in _read_contents(path, timeout_s):
-        file = cached.get(name)
-        files.append(file if file and file.content == content else CrlFile.parse(name, content))
-        if sum(len(entry.crls) for entry in files) > MAX_CRLS:
-            raise CredentialsError(f"{path} (crl_path) contains more than {MAX_CRLS:,} CRLs")
+    for entry, content in _read_contents(path, role, timeout_s):
+        file = cached.get(str(entry))
+        if content is None:
+            file = CrlFile(str(entry), b"", (), is_damaged=False)
+        elif file is None or file.content != content:
+            needs_crl = entry == path or entry.suffix == ".crl" or not content.strip()
+            file = CrlFile.parse(str(entry), content, needs_crl=needs_crl)
+        files.append(file)
+        if sum(len(each.crls) for each in files) > MAX_CRLS:
+            raise CredentialsError(f"{path} ({role}) contains more than {MAX_CRLS:,} CRLs")
+    if not any(file.crls or file.is_damaged for file in files):
+        raise CredentialsError(
+            f"{path} ({role}) contains no CRL; add one, even if it revokes nothing"
+        )
     return tuple(files)
 
 
-def _read_contents(path: Path, timeout_s: float) -> list[tuple[str, bytes]]:
+def is_absent(path: Path) -> bool:
+    """Whether nothing is at `path`. A broken link or an I/O error could hide revocations."""
+    try:
+        path.lstat()
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
+    return False
+
+
+def _read_contents(path: Path, role: str, timeout_s: float) -> list[tuple[Path, bytes | None]]:
+    """Return each file with its content, or with None if it is a subdirectory."""
     try:
         files = _files_in(path) if path.is_dir() else [path]
         if len(files) > MAX_FILES:
-            raise CredentialsError(f"{path} (crl_path) contains more than {MAX_FILES} files")
-        if not files:
-            raise CredentialsError(
-                f"{path} (crl_path) contains no CRL; add one, even if it is empty"
-            )
-        contents = []
+            raise CredentialsError(f"{path} ({role}) contains more than {MAX_FILES} files")
+        contents: list[tuple[Path, bytes | None]] = []
         remaining = MAX_TOTAL_BYTES
         for file in files:
-            content = b"" if file.is_dir() else read_bytes(file, MAX_CRL_FILE_BYTES + 1, timeout_s)
+            # Docker creates a directory in place of a mounted file that is missing.
+            if file.is_dir() and file.suffix != ".crl":
+                contents.append((file, None))
+                continue
+            content = read_bytes(file, MAX_CRL_FILE_BYTES + 1, timeout_s)
             if len(content) > MAX_CRL_FILE_BYTES:
                 limit_mib = MAX_CRL_FILE_BYTES >> 20
-                raise CredentialsError(f"{file} (crl_path) is larger than {limit_mib} MiB")
+                raise CredentialsError(f"{file} ({role}) is larger than {limit_mib} MiB")
             remaining -= len(content)
             if remaining < 0:
                 limit_mib = MAX_TOTAL_BYTES >> 20
-                raise CredentialsError(f"{path} (crl_path) contains more than {limit_mib} MiB")
-            contents.append((str(file), content))
+                raise CredentialsError(f"{path} ({role}) contains more than {limit_mib} MiB")
+            contents.append((file, content))
     except FileNotFoundError as error:
         raise CredentialsError(
-            f"{error.filename or path} (crl_path) does not exist; for a development CA, run: "
+            f"{error.filename or path} ({role}) does not exist; for a development CA, run: "
             "plumtree-quic certs renew --crl --out DIR"
         ) from None
     except OSError as error:
-        raise CredentialsError(f"{path} (crl_path) cannot be read: {error.strerror}") from None
+        is_denied = isinstance(error, PermissionError)
+        hint = f"; grant uid {os.geteuid()} read access" if is_denied else ""
+        raise CredentialsError(
+            f"{error.filename or path} ({role}) cannot be read: {error.strerror}{hint}"
+        ) from None
     return contents
 
 

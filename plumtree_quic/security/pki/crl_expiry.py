@@ -18,7 +18,7 @@ def crls_to_renew(credentials: Credentials, now: datetime.datetime) -> list[Crl]
     A CRL that can never show a certificate to be good, such as a delta CRL, does not count.
     """
     crls = credentials.revocation.crls
-    if not crls:
+    if not credentials.revocation.is_configured:
         return []
     versions = _trusted_cas(credentials, now)
     by_ca: dict[CaId, dict[object, list[Crl]]] = {}

@@ -68,12 +68,15 @@ class Revocation:
 
     Attributes:
         crls: The CRLs in the files, plus earlier ones that have not been superseded.
-        problems: Warnings for the operator. None of them prevents a node from starting.
+        problems: Warnings for the operator.
         unusable: The subset of `problems` that would cause a restarted node to miss revocations.
         unread: Error messages by file name, for damaged files that have never been parsed
-            successfully. Such a file might revoke any certificate, so no chain counts as good.
+            successfully. Such a file might revoke any certificate, so no chain counts as good, and
+            no node starts with it.
         retained: The subset of `crls` that is no longer in the files.
         notices: Warnings about the latest change. Unlike new `problems`, they do not delay it.
+        is_configured: Whether the CRLs come from `crl_path`. The default CRL only revokes: nobody
+            has promised to renew it or to supply one per CA, so no status is unknown.
     """
 
     crls: tuple[Crl, ...] = ()
@@ -84,7 +87,7 @@ class Revocation:
     unread: dict[str, str] = attrs.field(factory=dict)
     retained: frozenset[Crl] = frozenset()
     notices: tuple[str, ...] = ()
-    _is_configured: bool = False
+    is_configured: bool = False
     # CAs that were removed from ca_path at run time. Their CRLs may then be dropped as well.
     _retired: frozenset[CaId] = frozenset()
 
@@ -101,10 +104,6 @@ class Revocation:
         return lambda certs: self._check_complete(certs, now).severity
 
     def _check_complete(self, certs: Certificates, now: datetime.datetime) -> RevocationResult:
-        fail_closed = self.on_stale == "closed"
-        if not self._is_configured and not fail_closed:
-            return RevocationResult(RevocationStatus.GOOD)
-        topmost = certs[-1]
         for certificate, ca in zip_longest(certs, certs[1:]):
             for crl in self.crls:
                 if certificate.serial_number in crl.serials and self._is_from_issuer(
@@ -115,6 +114,10 @@ class Revocation:
                         description = f"the CA {format_name(certificate.subject)}"
                     reason = f"{crl.source} revokes {description}; issue a new one"
                     return RevocationResult(RevocationStatus.REVOKED, reason, is_rejected=True)
+        fail_closed = self.on_stale == "closed"
+        if not self.is_configured and not fail_closed:
+            return RevocationResult(RevocationStatus.GOOD)
+        topmost = certs[-1]
         reasons = list(self.unread.values())
         reasons += (self._unknown_reason(cert, ca, now) for cert, ca in pairwise(certs))
         if topmost not in self.anchors:
@@ -155,11 +158,22 @@ class Revocation:
 
     def stale_warnings(self, now: datetime.datetime) -> tuple[str, ...]:
         """Return a warning for each series (successive versions of a CRL) with no current CRL."""
+        if not self.is_configured:
+            return ()
         reasons_by_series: dict[object, list[str]] = {}
         for crl in self.crls:
             series = crl.name, crl.key_id, _signer_id(crl), crl.series
             reasons_by_series.setdefault(series, []).append(crl.stale_reason(now))
         return tuple(filter(None, map(min, reasons_by_series.values())))
+
+    def digests(self) -> list[bytes]:
+        """Return the sorted hashes of the CRLs that every node is expected to have."""
+        crls: Iterable[Crl] = self.crls
+        if not self.is_configured:
+            # A default CRL that revokes nothing here is as good as none.
+            trusted = set(map(ca_id, self.anchors)) if crls else set()
+            crls = (crl for crl in crls if crl.serials and _signer_id(crl) in trusted)
+        return sorted({crl.digest for crl in crls})
 
     @classmethod
     def load(
@@ -170,19 +184,22 @@ class Revocation:
         intermediates: Sequence[x509.Certificate] = (),
         on_stale: str = "open",
         previous: "Revocation | None" = None,
+        is_default: bool = False,
     ) -> "Revocation":
         """Build the revocation state from CRL files and the known CAs.
 
         Args:
-            files: The result of `read_crls`, or empty if no CRLs are configured.
+            files: The result of `read_crls`, or empty if there are no CRLs.
             intermediates: The node's own intermediates. A CRL from any other CA is verified when a
                 peer presents that CA's certificate.
             on_stale: See `ON_STALE_CHOICES`.
             previous: The state before this reload. Its CRLs stay in use until they are superseded,
                 so a damaged, deleted or rolled-back file never lifts a revocation.
+            is_default: Whether `crl_path` is not set. Only damage and lost revocations are then
+                reported.
         """
         previous = previous or cls()
-        if not files:
+        if not files and not previous.crls:
             return cls(anchors=tuple(anchors), on_stale=on_stale)
         issuers = tuple(dict.fromkeys((*anchors, *intermediates)))
         previous.verify(files, issuers)
@@ -200,13 +217,16 @@ class Revocation:
         unusable = list(damaged.values())
         intact = [file for file in files if file.name not in damaged]
         warnings = [warning for file in intact for warning in _file_warnings(file, issuers)]
-        notices = tuple(_fallen_number_warnings(previous.crls, crls))
+        watched = [crl for crl in crls if crl.signer is not None or not is_default]
+        notices = tuple(_fallen_number_warnings(previous.crls, watched))
         for old, replacements in _unsuperseded_crls(previous.crls, crls):
             is_trusted = _signer_id(old) in trusted
-            if not is_trusted and (not old.serials or _is_retired(old, retired, anchors)):
+            if not old.serials and (is_default or not is_trusted):
+                continue
+            if not is_trusted and _is_retired(old, retired, anchors):
                 continue
             crls.append(old)
-            if old.source not in damaged:
+            if old.source not in damaged and (old.signer is not None or not is_default):
                 # When an intermediate CA is retired, its CRL is expected to disappear from a file
                 # that holds several CRLs, so that is only a warning.
                 is_error = is_trusted or bool(replacements) or old.source not in file_names
@@ -219,12 +239,12 @@ class Revocation:
             tuple(crls),
             tuple(anchors),
             on_stale,
-            problems=tuple(dict.fromkeys((*unusable, *warnings))),
+            problems=tuple(dict.fromkeys(unusable if is_default else unusable + warnings)),
             unusable=tuple(unusable),
             unread={name: damaged[name] for name in damaged if name not in previously_read},
             retained=frozenset(crls).difference(*(file.crls for file in files)),
             notices=notices,
-            is_configured=True,
+            is_configured=not is_default,
             retired=retired,
         )
 
@@ -260,10 +280,14 @@ def _missing_crl_message(ca: x509.Certificate) -> str:
 def _describe_damage(file: CrlFile, issuers: CaIndex, *, had_crls: bool) -> str:
     """Return why `file` may be missing revocations, or ""."""
     if file.is_damaged or (had_crls and not file.crls):
-        return "is not a valid CRL (PEM or DER); copy it again"
+        problem = "is not a valid CRL (PEM or DER)" if file.content.strip() else "is empty"
+        return f"{problem}; copy it again"
     for crl in file.crls:
-        if crl.signer is None and any(map(crl.matches_issuer, issuers.candidates(crl))):
-            return f"is not signed by the trusted CA {format_name(crl.issuer)}; copy it again"
+        if crl.signer is None and (cas := issuers.candidates(crl)):
+            # Without a key identifier, damage looks the same as another CA of the same name.
+            hint = "" if crl.key_id else ", or remove it if it is from another CA of that name"
+            name = format_name(cas[0].subject)
+            return f"is not signed by the trusted CA {name}; copy it again{hint}"
     return ""
 
 

@@ -88,10 +88,10 @@ def test_cluster_and_trust_domain_are_applied(tmp_path):
 
 @shows_effect_of("node.crl", "node.crl_on_stale")
 def test_crl_and_crl_on_stale_are_applied(tmp_path, ca):
-    ca.revoke("b")
+    ca.revoke("b").rename(tmp_path / "certs/revoked.crl")
     assert inside.quic(make_node(tmp_path)).credentials.revocation.crls == ()
     for on_stale in ("open", "closed"):
-        node = make_node(tmp_path, crl="certs/ca.crl", crl_on_stale=on_stale)
+        node = make_node(tmp_path, crl="certs/revoked.crl", crl_on_stale=on_stale)
         revocation = inside.quic(node).credentials.revocation
         assert len(revocation.crls) == 1
         assert revocation.on_stale == on_stale

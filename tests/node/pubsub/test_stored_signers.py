@@ -104,7 +104,7 @@ async def test_fail_closed_withholds_messages_until_their_status_is_known(tmp_pa
     site = Site(tmp_path, "worker", "stolen", "honest")
     async with worker_with_backlog(site):
         pass
-    site.crl.write_text("damaged")
+    site.crl.write_bytes(DevCa.create(tmp_path / "other").revoke().read_bytes())
     async with node(site, "worker", "closed") as worker:
         jobs = worker.subscribe(ack="manual", name="jobs")
         await until(lambda: site.watches["worker"].of("stored.waiting"))

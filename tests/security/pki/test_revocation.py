@@ -174,7 +174,7 @@ def test_directory_without_a_crl_is_an_error(tmp_path):
 )
 def test_size_and_number_of_crl_files_are_limited(tmp_path, monkeypatch, name, limit, expected):
     for each in "abc":
-        (tmp_path / each).write_bytes(b"x" * 11)
+        (tmp_path / f"{each}.crl").write_bytes(b"x" * 11)
     assert len(read_crls(tmp_path)) == 3
     monkeypatch.setattr(crl_module, name, limit)
     with pytest.raises(CredentialsError, match=expected):
