@@ -74,7 +74,8 @@ async def test_cancellation_during_on_gap_loses_neither_the_gap_nor_a_message():
 
     async def reload():
         calls.append("gap")
-        await asyncio.sleep(0)
+        if len(calls) == 1:
+            await asyncio.Event().wait()
 
     sub.on_gap = reload
     sub.put_all(numbered(1))

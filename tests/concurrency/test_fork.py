@@ -56,7 +56,7 @@ async def test_every_use_of_a_node_in_a_child_fails_with_a_hint(pki, tmp_path):
             "ordered anext": ordered.__anext__,
             "covered": receipt.covered,
             "ack": message.ack,
-            "events": lambda: events.asend(None).send(None),
+            "events": lambda: anext(events).send(None),
         }
 
         def check():

@@ -14,6 +14,7 @@ from plumtree_quic.node.join import SEED_TIMEOUT_S, UNRESPONSIVE_SEEDS_WARNING_S
 from plumtree_quic.testing import cluster
 from tests.rigs.clients import serving
 from tests.rigs.durable import logged
+from tests.rigs.lifecycle import fails_unsent
 from tests.rigs.private import payloads, take_all, virtual
 from tests.rigs.waiting import until
 
@@ -67,7 +68,7 @@ async def test_busy_node_still_gives_up_on_a_silent_seed_and_says_so(caplog):
     async with cluster(1) as net:
         job = net.node("job")
         net.partition("job")
-        async with job:
+        async with fails_unsent(), job:
             own = job.subscribe(own=True)
             await job.broadcast(b"buffered")
             await asyncio.sleep(0)
@@ -86,7 +87,7 @@ async def test_node_that_never_gets_to_wait_still_finishes_its_join():
     async with cluster(1) as net:
         job = net.node("job")
         net.partition("job")
-        async with job:
+        async with fails_unsent(), job:
             own = job.subscribe(own=True)
             for _ in range(100):
                 time.sleep(1)

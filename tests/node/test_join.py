@@ -23,6 +23,7 @@ from plumtree_quic.node.blocking import BlockingReceipt
 from plumtree_quic.testing import run_in_virtual_time
 from tests.node.test_contract import files
 from tests.rigs import inside
+from tests.rigs.lifecycle import fails_unsent
 from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import cluster, collect, node, silent_address
 from tests.rigs.relay import free_port
@@ -77,7 +78,7 @@ async def test_early_broadcasts_reach_a_late_seed_in_order(pki):
 
 
 async def test_early_broadcast_is_not_covered_before_it_is_sent(pki, silent):
-    async with node(pki, "b", seeds=[silent]) as b:
+    async with fails_unsent(), node(pki, "b", seeds=[silent]) as b:
         receipt = await b.broadcast(b"x")
         with pytest.raises(TimedOut, match="0 of 0"):
             await receipt.covered(timeout=0.2)
@@ -106,14 +107,14 @@ async def test_broadcast_that_cannot_be_buffered_waits_for_the_join(pki, tmp_pat
 async def test_isolated_node_delivers_buffered_broadcasts_to_itself(
     pki, silent, short_seed_timeout
 ):
-    async with node(pki, "a", seeds=[silent]) as a, a.subscribe(own=True) as mine:
+    async with fails_unsent(), node(pki, "a", seeds=[silent]) as a, a.subscribe(own=True) as mine:
         await a.broadcast(b"x")
         assert [each.payload for each in await collect(mine, 1)] == [b"x"]
 
 
 async def test_shutdown_fails_calls_that_wait_for_the_join(pki, silent):
     config = PlumtreeConfig.lan(message_cache_max_size=1)
-    async with node(pki, "a", config, seeds=[silent]) as a:
+    async with fails_unsent(), node(pki, "a", config, seeds=[silent]) as a:
         await a.broadcast(b"kept")
         waiting = asyncio.create_task(a.broadcast(b"waits"))
         await asyncio.sleep(0)
@@ -253,7 +254,7 @@ async def test_silent_seeds_are_logged_once_with_the_reason(pki, silent, monkeyp
 async def test_node_that_never_joined_logs_its_silent_seeds_on_exit(
     pki, silent, short_seed_timeout, caplog
 ):
-    async with node(pki, "a", seeds=[silent]) as a:
+    async with fails_unsent(), node(pki, "a", seeds=[silent]) as a:
         await a.broadcast(b"x")
     assert silent in lines(caplog, "seeds.silent")[0]
 
@@ -265,7 +266,7 @@ async def test_node_that_never_joined_logs_its_lost_messages_on_exit(
     if not waits:  # The node assumes that it is the first, and sends its messages to no peer.
         monkeypatch.setattr("plumtree_quic.node.join.SEED_TIMEOUT_S", 0.0)
     config = PlumtreeConfig.lan(shutdown_timeout=0.2 if waits else WAIT_S)
-    async with node(pki, "a", config, seeds=[silent]) as a:
+    async with fails_unsent(), node(pki, "a", config, seeds=[silent]) as a:
         await a.broadcast_many([b"1", b"2"])
         await a.broadcast(b"3")
         assert not await a.drain()
@@ -274,7 +275,7 @@ async def test_node_that_never_joined_logs_its_lost_messages_on_exit(
 
 
 async def test_lost_messages_are_also_logged_after_a_failed_manual_join(pki, silent, caplog):
-    async with node(pki, "a") as a:
+    async with fails_unsent(), node(pki, "a") as a:
         with pytest.raises(JoinError):
             await a.join([silent], timeout=0.1)
         await a.broadcast(b"x")

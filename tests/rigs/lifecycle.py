@@ -3,7 +3,9 @@
 import contextlib
 import functools
 
-from plumtree_quic import PlumtreeConfig
+import pytest
+
+from plumtree_quic import JoinError, PlumtreeConfig
 from plumtree_quic.testing import cluster, run_in_virtual_time
 
 TIMEOUT_S = PlumtreeConfig.lan().shutdown_timeout
@@ -43,3 +45,10 @@ def state_of(node, observer):
 def events(caplog, name):
     """Return the messages of the log records with this event."""
     return [each.getMessage() for each in caplog.records if getattr(each, "event", "") == name]
+
+
+@contextlib.asynccontextmanager
+async def fails_unsent():
+    """Expect the error of a node that stops with broadcasts, and has never joined."""
+    with pytest.raises(JoinError, match="reached no other member"):
+        yield
