@@ -4,11 +4,13 @@ import asyncio
 import random
 import threading
 import time
+import warnings
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from plumtree_quic import BlockingNode, CompressionConfig, PlumtreeConfig
+from plumtree_quic.security.pki import identity
 from plumtree_quic.testing import run_in_virtual_time
 from plumtree_quic.wire import bundles
 from tests.rigs.nodes import quic
@@ -68,3 +70,27 @@ def test_virtual_time_outlasts_a_test_that_started_earlier_in_another_thread():
         assert first_started.wait(WAIT_S)
         assert run_in_virtual_time(second(first_run)) == pytest.approx(60, abs=1)
     assert time.monotonic is real_monotonic
+
+
+def test_parsing_certificates_in_two_threads_restores_the_warning_filters(pki, monkeypatch):
+    der = pki.node("a").der
+    load = identity.x509.load_der_x509_certificate
+    first_entered = threading.Event()
+    second_entered = threading.Event()
+
+    def load_slowly(data):
+        if first_entered.is_set():
+            second_entered.set()
+            first_run.result(WAIT_S)
+        else:
+            first_entered.set()
+            second_entered.wait(0.2)  # times out, unless the two overlap
+        return load(data)
+
+    monkeypatch.setattr(identity.x509, "load_der_x509_certificate", load_slowly)
+    filters = list(warnings.filters)
+    with ThreadPoolExecutor(1) as pool:
+        first_run = pool.submit(identity.parse_certificates, [der])
+        assert first_entered.wait(WAIT_S)
+        identity.parse_certificates([der])
+    assert warnings.filters == filters

@@ -146,3 +146,9 @@ def test_topic_that_only_looks_mistyped_can_be_denied_exactly(name):
 def test_misused_literal_topics_are_an_error(text, error):
     with pytest.raises(ConfigError, match=error):
         load(text)
+
+
+def test_node_rejects_a_policy_object_that_denies_another_trust_domain(tmp_path):
+    policy = Policy(Policy.default(WEB).allow, denied_identities=["spiffe://tset/node/web"])
+    with pytest.raises(ConfigError, match="write 'spiffe://test/node/web'"):
+        Site(tmp_path, "a").node("a", policy=policy)

@@ -9,7 +9,6 @@ import binascii
 import codecs
 import contextlib
 import re
-import warnings
 from collections.abc import Callable, Sequence
 from typing import cast
 
@@ -29,6 +28,7 @@ from plumtree_quic.security.pki.openssl_keys import (
     load_encrypted_key,
     load_key,
 )
+from plumtree_quic.security.pki.warning_filters import filtered_warnings
 
 # The exceptions that `cryptography` raises for malformed input. Not all derive from ValueError.
 _PARSE_ERRORS = (
@@ -396,8 +396,7 @@ def _detect_label(content: bytes) -> str:
     if _is_encrypted_key(content):
         return _ENCRYPTED_KEY_LABEL
     for label, parse in _DER_PARSERS:
-        with contextlib.suppress(*_PARSE_ERRORS), warnings.catch_warnings():
-            warnings.simplefilter("ignore")
+        with contextlib.suppress(*_PARSE_ERRORS), filtered_warnings("ignore"):
             parse(content)
             return label
     return ""
@@ -420,8 +419,7 @@ def _parse_block(block: _Block, name: str, password: bytes | None) -> Sequence[x
         # Imported lazily: it is rarely needed and loads the `email` package.
         from cryptography.hazmat.primitives.serialization import pkcs7
 
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # Windows writes the certificates unsorted
+        with filtered_warnings("ignore"):  # Windows writes the certificates unsorted
             ders = [to_der(item) for item in pkcs7.load_der_pkcs7_certificates(block.content)]
     elif block.label.startswith("TRUSTED"):
         ders = [_strip_trust_settings(block.content)]
@@ -436,9 +434,8 @@ def to_der(certificate: x509.Certificate) -> bytes:
 
 
 def _parse_certificate(der: bytes) -> x509.Certificate:
-    with warnings.catch_warnings():
+    with filtered_warnings("error", CryptographyDeprecationWarning):
         # Peers reject certificates that only cause a warning here, as with a serial number below 1.
-        warnings.simplefilter("error", CryptographyDeprecationWarning)
         cert = x509.load_der_x509_certificate(der)
         # These fields are parsed lazily, so force any errors now.
         _ = (cert.extensions, cert.subject, cert.issuer, cert.signature_hash_algorithm)
