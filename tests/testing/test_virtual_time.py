@@ -167,7 +167,7 @@ def test_unresponsive_seed_is_reported_after_a_virtual_delay(caplog):
         async with cluster(1) as net:
             env = net.env("shop")
             env["PLUMTREE_SEEDS"] += ",127.0.0.1:1"
-            async with Node.from_env(env, join=True):
+            async with Node.from_env(env):
                 await asyncio.sleep(UNRESPONSIVE_SEEDS_WARNING_S - 1)
                 assert "no response from" not in caplog.text
                 await asyncio.sleep(3)
@@ -234,7 +234,7 @@ def test_writing_the_peers_file_takes_no_virtual_time(tmp_path):
     async def end():
         async with cluster(1) as net:
             env = {**net.env("shop"), "PLUMTREE_STATE_DIR": str(tmp_path)}
-            async with Node.from_env(env, join=True) as shop:
+            async with Node.from_env(env) as shop:
                 await shop.ready()
                 await shop.leave()
                 started = time.monotonic()
@@ -288,7 +288,7 @@ def test_threaded_callbacks_sleep_in_virtual_time_and_can_use_the_node():
 @pytest.mark.slow
 def test_from_env_nodes_and_crashes_work_in_virtual_time():
     async def scenario():
-        async with cluster(2) as net, Node.from_env(net.env("shop"), join=True) as shop:
+        async with cluster(2) as net, Node.from_env(net.env("shop")) as shop:
             await shop.wait_for_peers(2)
             net.crash("b")
             await net.converged()
