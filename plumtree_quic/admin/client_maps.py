@@ -76,7 +76,7 @@ async def update(node: Node, _number: int, fields: dict[str, Any], payload: byte
     if mode == "replace":
         values |= {key: None for key in copy.values() if key not in values}
     elif mode == "rewrite":
-        entries = copy.state.entries
+        entries = copy.state.entries | copy.state.evicted.entries
         if missing := values.keys() - entries.keys():
             raise ConfigError(f"key {quote(min(missing))} is not set")
         values = {key: copy.values().get(key) for key in values or entries}

@@ -7,6 +7,8 @@ It prints its address, and keeps its files in the directory NAME. Commands on st
     join ADDRESS       join that member
     put KEY VALUE      write a value
     delete KEY         delete a key
+    churn COUNT        delete that many keys, as if the broadcasts were lost
+    root               print the root hash
     await KEY=VALUE... wait until the map has exactly these values
     authors            print each key's author
     stop_comparing     from now on, learn only from broadcasts
@@ -17,7 +19,9 @@ import asyncio
 import sys
 
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig
+from plumtree_quic.messages.maps import Attribution
 from plumtree_quic.node.maps.sync import MapSync
+from plumtree_quic.wire.maps import read_comparison
 
 
 async def do_nothing(*_: object) -> None:
@@ -32,6 +36,7 @@ async def main(name: str, map_name: str) -> None:
     async with Node(quic, PlumtreeConfig.lan(), **options) as node:
         shared = node.shared_map(map_name)
         await shared.ready()
+        copy = node._lifecycle.maps.by_name[map_name].copy
         print("at", node.address, flush=True)
         while line := (await lines.readline()).decode().split():
             words = []
@@ -42,6 +47,12 @@ async def main(name: str, map_name: str) -> None:
                     await shared.put(key, value.encode())
                 case ["delete", key]:
                     await shared.delete(key)
+                case ["churn", count]:
+                    keys = dict.fromkeys(f"{number:05}" for number in range(int(count)))
+                    copy.state.write(keys, copy.wall_us(), Attribution(node.id, copy.audience()))
+                case ["root"]:
+                    request = read_comparison(bytes(8) + b"\xff")
+                    words = [str(copy.state.answer(request, (), is_ready=True).root)]
                 case ["await", *pairs]:
                     while {f"{key}={value.decode()}" for key, value in shared.items()} != {*pairs}:
                         await asyncio.sleep(0.02)

@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Container
 
 import attrs
 
@@ -115,8 +115,8 @@ class MapCopy:
         self._check_writable()
         await self.wait_ready(timeout_s)
         self._check_writable()
-        if sum(value is None for value in changes.values()) > MAX_TOMBSTONES:
-            # The first tombstones would be evicted at once, so other copies could restore the keys.
+        if not is_rewrite and sum(value is None for value in changes.values()) > MAX_TOMBSTONES:
+            # The first tombstones would be evicted at once, and not every copy keeps evicted ones.
             raise MapFull(
                 f"cannot delete more than {MAX_TOMBSTONES:,} keys of map {self.name!r} at once: "
                 "delete them in two steps"
@@ -172,11 +172,15 @@ class MapCopy:
                 return
             self.merge([(key, entry)], {key: Attribution(message.origin, audience)})
 
-    def merge(self, items: MapItems, attributions: Attributions) -> int:
-        """Apply a writer's entries, and return how many were new."""
+    def merge(
+        self, items: MapItems, attributions: Attributions, evicted: Container[str] = ()
+    ) -> int:
+        """Apply a writer's entries, and return how many changed the hashes."""
         now_us = self.wall_us()
         outcomes = Counter(
-            self.state.merge(key, entry, now_us, attributions.get(key, UNKNOWN))
+            self.state.merge(
+                key, entry, now_us, attributions.get(key, UNKNOWN), is_evicted=key in evicted
+            )
             for key, entry in items
         )
         self.refused.update(ahead=outcomes["ahead"], full=outcomes["full"])

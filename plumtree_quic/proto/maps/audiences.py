@@ -33,18 +33,21 @@ class AudienceUpdate:
 
     def begin(self, now_us: int) -> None:
         """Note the entries of other instances that need an update."""
-        for old, keys in self._state.keys_by_attribution.items():
-            author = old.author or self._local_id
-            is_sibling = author != self._local_id and author.identity == self._local_id.identity
-            if is_sibling and self._is_outdated(old, now_us):
-                self.deferred[old] = [(key, self._state.entries[key]) for key in keys]
+        for table in (self._state, self._state.evicted):
+            for old, keys in table.keys_by_attribution.items():
+                author = old.author or self._local_id
+                is_sibling = author != self._local_id and author.identity == self._local_id.identity
+                if is_sibling and self._is_outdated(old, now_us):
+                    items = self.deferred.setdefault(old, [])
+                    items += [(key, table.entries[key]) for key in keys]
 
     def apply(self, writers: Collection[NodeId], now_us: int) -> bool:
         """Update what may be updated, and return whether there was any. `writers` are alive."""
         state = self._state
         keys = [
             key
-            for old, own_keys in state.keys_by_attribution.items()
+            for table in (state, state.evicted)
+            for old, own_keys in table.keys_by_attribution.items()
             if old.author == self._local_id and self._is_outdated(old, now_us)
             for key in own_keys
         ]
@@ -52,7 +55,7 @@ class AudienceUpdate:
             keys += [
                 key
                 for key, entry in self.deferred.pop(old)
-                if state.entries.get(key) == entry and state.attributions[key] == old
+                if state.entry_of(key) == entry and state.table_of(key).attributions[key] == old
             ]
         for key in sorted(keys):
             state.set_audience(key, self._audience, now_us)
