@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import cast
 
 from plumtree_quic.api.message import Message
+from plumtree_quic.concurrency.canceler import Canceler
 from plumtree_quic.concurrency.user_code import current_call, name_of
 from plumtree_quic.errors import GiveUp, TimedOut
 
@@ -31,8 +32,6 @@ def with_timeout(
     if timeout_s is None:
         return function
     import asyncio
-
-    from plumtree_quic.concurrency.canceler import Canceler
 
     text = f"the call did not finish within its timeout of {timeout_s:g} s"
 

@@ -1,6 +1,7 @@
-"""A time limit for code whose cleanup can hang too, which `asyncio.timeout` would not end."""
+"""A time limit for code whose cleanup can hang too, which `asyncio.timeout` would not end.
 
-import asyncio
+asyncio is imported on first use, because a blocking client loads this module without needing it.
+"""
 
 
 class Canceler:
@@ -11,6 +12,8 @@ class Canceler:
     """
 
     def __init__(self, *, repeat_s: float) -> None:
+        import asyncio
+
         task = asyncio.current_task()
         assert task is not None
         self.count = 0

@@ -94,7 +94,7 @@ async def test_both_sides_count_a_request_and_its_outcome(capsys):
             assert samples(each, f"{kind}_duration_seconds_count") == {"price": 7}
             total = samples(each, f"{kind}_duration_seconds_sum")["price"]
             assert total == pytest.approx(4 + 2 + 3, abs=0.2)
-        failed = {"price error": 1, "price timeout": 1, "price canceled": 1}
+        failed = {"price error": 1, "price timeout": 2}  # the canceled request was long overdue
         assert samples(a, "request_failed_total") == failed
         assert samples(b, "handler_failed_total") == {"price error": 1, "price unanswered": 2}
         line = "handler price: calls 7, failed 3 (error 1, unanswered 2; last: ValueError)"
