@@ -13,7 +13,7 @@ from typing import Any, cast
 
 import attrs
 
-from plumtree_quic.concurrency.step_budget import BUDGET_S, CARRY_OVER_S, StepBudget, budget_of
+from plumtree_quic.concurrency.step_budget import BUDGET_S, CARRY_OVER_S, StepBudget
 from plumtree_quic.concurrency.user_code import CallOutcome, call, check_signal, current_call
 
 BLOCKING_THRESHOLD_S = 0.5
@@ -26,17 +26,16 @@ class Stepper:
 
     `on_blocked` is called with the duration of each step (from one `await` to the next) that
     exceeds BLOCKING_THRESHOLD_S. `task` is the awaiting task, if the caller has it at hand.
-    Each step waits for its turn in the loop's `StepBudget`.
-
-    `is_main` is for the program's main task, which never waits for a turn. The caller then gets a
-    signal's own exception, and must stop the program.
+    Each step waits for its turn in `budget`.
+    With `returns_signals`, the caller gets a signal's own exception, and must stop the program.
     """
 
     _awaitable: Awaitable[object]
     _context: Context
     _on_blocked: Callable[[float], None]
+    _budget: StepBudget
     _task: asyncio.Task[Any] | None = None
-    _is_main: bool = False
+    _returns_signals: bool = False
 
     def __await__(self) -> Generator[Any, Any, CallOutcome]:
         awaitable = self._awaitable
@@ -47,7 +46,7 @@ class Stepper:
         assert user_call is not None
         assert task is not None
         user_call.task_id = task_id = id(task)
-        budget = StepBudget() if self._is_main else budget_of(task.get_loop())
+        budget = self._budget
         error: BaseException | None = None
         while True:
             if (budget.waiting or budget.spent_s > BUDGET_S) and budget.task_id != task_id:
@@ -65,7 +64,7 @@ class Stepper:
             except StopIteration as stop:
                 return stop.value, None
             except BaseException as raised:
-                return None, raised if self._is_main else check_signal(raised)
+                return None, raised if self._returns_signals else check_signal(raised)
             finally:
                 error = None  # its traceback may now refer to this frame; see user_code.py
                 elapsed_s = time.monotonic() - started_at
@@ -117,7 +116,11 @@ async def call_main(context: Context, function: Callable[..., Any], *args: objec
     if error is not None:
         return None, error
     return await Stepper(
-        cast("Awaitable[object]", awaitable), context, lambda _: None, is_main=True
+        cast("Awaitable[object]", awaitable),
+        context,
+        on_blocked=lambda _: None,
+        budget=StepBudget(),  # of its own, so it never waits
+        returns_signals=True,
     )
 
 

@@ -95,6 +95,20 @@ async def test_separate_subscribers_share_the_budget():
 
 
 @virtual
+async def test_handlers_of_different_nodes_on_one_loop_share_the_budget():
+    async def report(_):
+        time.sleep(STEP_S)
+        return b"done"
+
+    async with cluster(6, config=PlumtreeConfig()) as net:
+        for node in net:
+            node.handler("report", report)
+        with stalls() as longest:
+            await asyncio.gather(*(node.request(node.id, b"", handler="report") for node in net))
+            assert longest() < 3 * STEP_S
+
+
+@virtual
 async def test_query_that_finished_in_time_does_not_time_out():
     done = []
 

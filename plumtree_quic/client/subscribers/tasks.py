@@ -160,7 +160,7 @@ class SubscriberTask(SubscriberRunner):
         outcomes: list[CallOutcome] = []  # not the task's result; see concurrency/user_code.py
 
         async def run() -> None:
-            outcomes.append(await Stepper(result, context, self._on_blocked))
+            outcomes.append(await Stepper(result, context, self._on_blocked, self._budget))
 
         child = spawn(run())
         child.add_done_callback(lambda _: discard(result))  # in case it never started

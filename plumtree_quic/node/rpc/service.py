@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from plumtree_quic import wire
+from plumtree_quic.concurrency.step_budget import budget_of
 from plumtree_quic.driver.direct.channel import DirectChannel
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId
@@ -78,6 +79,7 @@ class RpcService:
     def start(self, loop: asyncio.AbstractEventLoop, channel: DirectChannel, seed: int) -> None:
         """Bind the service to the node's event loop and links, and seed its load balancer."""
         self.transport.loop = loop
+        self.handlers.budget = budget_of(loop)
         self.transport.channel = channel
         self.router.rng.seed(seed)
 
