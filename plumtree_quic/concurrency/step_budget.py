@@ -33,6 +33,8 @@ class StepBudget:
     task_id: int = 0
     waiting: dict[object, asyncio.Future[None]] = attrs.field(factory=dict)
     _is_renewal_due: bool = False
+    # The call that has waited longest. It goes next even if others have spent the budget again.
+    _next: object = None
 
     def schedule_renewal(self) -> None:
         """Renew the budget in the next iteration. Call this if `spent_s` exceeds CARRY_OVER_S."""
@@ -44,22 +46,24 @@ class StepBudget:
         self._is_renewal_due = False
         self.spent_s = 0.0
         self.task_id = 0
+        self._next = next(iter(self.waiting), None)
         if self.waiting:
             for future in islice(self.waiting.values(), MAX_WAKEUPS):
                 if not future.done():
                     future.set_result(None)
             self.schedule_renewal()
 
-    async def wait(self, call: object) -> None:
-        """Wait for the turn of `call`. It keeps its place, even if canceled, until `leave`."""
-        while True:
-            future = self.waiting[call] = asyncio.get_running_loop().create_future()
-            await future
-            if self.spent_s <= BUDGET_S:
-                return
+    def join(self, call: object) -> asyncio.Future[None]:
+        """Return a future that is done once `has_turn` may be true. A call keeps its place."""
+        future = self.waiting[call] = asyncio.get_running_loop().create_future()
+        return future
+
+    def has_turn(self, call: object) -> bool:
+        """Return whether a call that was woken, or canceled, may take its step now."""
+        return self.spent_s <= BUDGET_S or call is self._next
 
     def leave(self, call: object) -> None:
-        """Give up the place that `wait` took."""
+        """Give up the place that `join` took."""
         del self.waiting[call]
 
 

@@ -51,7 +51,8 @@ class Stepper:
         while True:
             if (budget.waiting or budget.spent_s > BUDGET_S) and budget.task_id != task_id:
                 try:
-                    user_call.deferred_cancels = yield from _wait_for_turn(budget, coro).__await__()
+                    cancels = yield from _wait_for_turn(budget, coro).__await__()
+                    user_call.deferred_cancels = len(cancels)
                 except GeneratorExit:
                     run(coro.close)
                     raise
@@ -78,8 +79,7 @@ class Stepper:
                 user_call.deferred_cancels = 0
                 # A timeout has withdrawn its request if the step has left its block.
                 if task.cancelling() > cancelling:
-                    task.uncancel()
-                    task.cancel()
+                    _cancel_again(task, cancels)
             try:
                 yield yielded
             except GeneratorExit:
@@ -89,25 +89,34 @@ class Stepper:
                 error = thrown
 
 
-async def _wait_for_turn(budget: StepBudget, coro: Coroutine[Any, Any, object]) -> int:
-    """Wait until `coro` may take a step, and return how often its task was canceled meanwhile.
+async def _wait_for_turn(budget: StepBudget, coro: Coroutine[Any, Any, object]) -> list[str]:
+    """Wait until `coro` may take a step. Return the message of each cancellation meanwhile.
 
     What the call was waiting for has already happened, so a cancellation must come after the step.
     Otherwise, a timeout would fail a query that had finished in time. Only a call that has yet to
     start is canceled at once.
     """
-    cancels = 0
+    cancels = []
     try:
         while True:
             try:
-                await budget.wait(coro)
-                return cancels
-            except asyncio.CancelledError:
+                await budget.join(coro)
+            except asyncio.CancelledError as canceled:
                 if inspect.getcoroutinestate(coro) == inspect.CORO_CREATED:
                     raise
-                cancels += 1
+                cancels.append(str(canceled))
+            if budget.has_turn(coro):
+                return cancels
     finally:
         budget.leave(coro)
+
+
+def _cancel_again(task: asyncio.Task[Any], messages: list[str]) -> None:
+    """Deliver a deferred cancellation at the `await` that the running `task` is about to reach."""
+    # anyio repeats its own cancellations in every iteration, unless the step has entered a shield.
+    if owed := [message for message in messages if "cancel scope" not in message]:
+        task.uncancel()
+        task.cancel(owed[-1] or None)
 
 
 async def call_main(context: Context, function: Callable[..., Any], *args: object) -> CallOutcome:

@@ -75,7 +75,7 @@ class EventIterator(AsyncIterator[ClusterEvent]):
 
     _attach: "Callable[[EventIterator], None] | None"
     _queue: deque[ClusterEvent] = attrs.field(factory=lambda: deque(maxlen=MAX_BUFFERED_EVENTS))
-    _waiters: Waiters = attrs.field(factory=Waiters)
+    _waiters: Waiters = attrs.field(factory=Waiters)  # replaced by those of `Events`
     _has_ended: bool = False
     _error: PlumtreeError | None = None
 
@@ -127,6 +127,8 @@ class Events:
         self._counts: Counter[str] = Counter()
         # An iterator that the application drops removes itself.
         self._iterators: WeakSet[EventIterator] = WeakSet()
+        # Keeps the waiting tasks alive, which may be all that refers to their iterators.
+        self._waiters = Waiters()
 
     def emit(self, kind: str, node_id: NodeId | None, record: Record | None = None) -> None:
         """Emit an event about a member.
@@ -216,6 +218,7 @@ class Events:
 
     def attach(self, iterator: EventIterator) -> None:
         """Pass the events that occur from now on to `iterator`."""
+        iterator._waiters = self._waiters
         self._iterators.add(iterator)
 
     def stats(self) -> dict[str, int]:

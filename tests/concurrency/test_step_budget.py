@@ -4,7 +4,9 @@ import asyncio
 import contextlib
 import itertools
 import time
+from collections import Counter
 
+import anyio
 import pytest
 
 from plumtree_quic import PlumtreeConfig
@@ -154,6 +156,30 @@ async def test_cancellation_during_the_wait_arrives_at_the_next_await():
     async with cluster(1) as (node,):
         await deliver(node, work)
     assert outcomes == [0] * COUNT
+
+
+@pytest.mark.parametrize("query_s", [0.3, 3_600])
+@virtual
+async def test_anyio_scope_that_cancels_in_every_iteration_ends_as_without_a_budget(query_s):
+    outcomes = []
+
+    async def work(_):
+        with anyio.move_on_after(0.5) as scope:
+            try:
+                await asyncio.sleep(query_s)
+            finally:
+                time.sleep(STEP_S)
+                with anyio.CancelScope(shield=True):
+                    await asyncio.sleep(0.1)
+                    outcomes.append("cleaned up")
+            await asyncio.Event().wait()
+        outcomes.append(scope.cancelled_caught)
+
+    async with cluster(1) as (node,):
+        with stalls() as longest:
+            await deliver(node, work)
+            assert longest() < 3 * STEP_S
+    assert Counter(outcomes) == {"cleaned up": COUNT, True: COUNT}
 
 
 @virtual

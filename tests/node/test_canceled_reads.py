@@ -61,6 +61,27 @@ async def test_closing_events_ends_a_waiting_read():
         assert await anext(events, None) is None
 
 
+@virtual
+async def test_readers_that_nothing_refers_to_survive_garbage_collection():
+    seen = []
+    gate = Gate()
+
+    async def read(items):
+        seen.append(await anext(items))
+
+    async with cluster(1) as net:
+        (node,) = net
+        node.handler("work", gate)
+        asyncio.create_task(read(node.events()))  # noqa: RUF006
+        asyncio.create_task(read(node.request_all(b"", handler="work", own=True)))  # noqa: RUF006
+        await asyncio.sleep(1)
+        gc.collect()
+        gate.opened.set()
+        async with net.node("late") as late:
+            await late.ready()
+        assert sorted(type(each).__name__ for each in seen) == ["ClusterEvent", "Reply"]
+
+
 @pytest.fixture(params=["node", "client"])
 async def caller_and_gate(request, pki, tmp_path):
     """Yield a function that calls `request_all`, and the handler that it reaches."""

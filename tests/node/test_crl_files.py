@@ -4,6 +4,7 @@ import base64
 import os
 
 import pytest
+from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from plumtree_quic import CredentialsError, Node, QuicConfig
@@ -22,7 +23,8 @@ PKI = Pki("test")
 OTHER = Pki("test", common_name="other CA")
 STOLEN = PKI.node("stolen")
 REVOKING = crl(PKI, STOLEN.cert)
-DER = crl(PKI, STOLEN.cert, encoding=Encoding.DER)
+KEY_ID = x509.AuthorityKeyIdentifier.from_issuer_public_key(PKI.ca.cert.public_key())
+DER = crl(PKI, STOLEN.cert, encoding=Encoding.DER, extensions=[(KEY_ID, False)])
 SERIAL = STOLEN.cert.serial_number.to_bytes(20)[-8:]
 DAMAGED = {
     "empty": b"",
@@ -127,6 +129,7 @@ IRRELEVANT = {
     "expired": crl(PKI, next_update=utc(days=-1)),
     "expiring": crl(PKI, next_update=utc(seconds=3_600)),
     "from another CA": crl(OTHER, STOLEN.cert),
+    "from an earlier CA of the same name": crl(Pki("test"), STOLEN.cert),
     "expired, from another CA": crl(OTHER, STOLEN.cert, next_update=utc(days=-1)),
 }
 
@@ -213,6 +216,7 @@ def test_unrelated_file_is_tolerated_only_beside_a_crl(files, tmp_path, content)
     directory = tmp_path / "crls"
     (directory / "lost+found").mkdir(parents=True)
     (directory / "README").write_bytes(b"CRLs\n----")
+    (directory / "update.lock").touch()
     (directory / "other").write_bytes(content)
     for path in (directory, directory / "other"):
         with pytest.raises(CredentialsError, match=r"contains no CRL|is not a valid CRL"):

@@ -58,7 +58,7 @@ class RequestStats:
             stats = self._by_name.get(handler) or self._add(handler, MAX_HANDLER_NAMES // 2)
             reason = next(why for kind, why in REASONS.items() if isinstance(error, kind))
             waited_s = time.monotonic() - started_at
-            if reason == "canceled" and self.is_overdue(handler, waited_s):
+            if reason == "canceled" and self.is_late(handler, waited_s, OVERDUE_FACTOR):
                 reason = "timeout"
             stats.failed[reason] += 1
             stats.latency.observe(waited_s)
@@ -71,10 +71,10 @@ class RequestStats:
             self._slowest_s[handler] = latency_s if latency_s > earlier_s else earlier_s
         return reply
 
-    def is_overdue(self, handler: str, waited_s: float) -> bool:
-        """Return whether a request to `handler` should long have been answered after `waited_s`."""
+    def is_late(self, handler: str, waited_s: float, factor: float = 1.0) -> bool:
+        """Return whether `waited_s` exceeds `factor` times the handler's slowest recent reply."""
         slowest_s = self._slowest_s.get(handler, UNKNOWN_LATENCY_S)
-        return waited_s > OVERDUE_FACTOR * slowest_s + OVERDUE_MARGIN_S
+        return waited_s > factor * slowest_s + OVERDUE_MARGIN_S
 
     def _add(self, handler: str, max_names: int) -> CallStats:
         name = handler if len(self._by_name) < max_names else OTHER

@@ -203,7 +203,7 @@ class Router:
             raise
         except asyncio.CancelledError:
             canceled_at = loop.time()
-            if self._requests.stats.is_overdue(request.handler, canceled_at - now):
+            if self._requests.stats.is_late(request.handler, canceled_at - now):
                 load.record_failure(now, canceled_at)
             else:
                 load.record_cancellation(now, canceled_at)

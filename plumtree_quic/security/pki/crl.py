@@ -234,7 +234,9 @@ def read_crls(
         if content is None:
             file = CrlFile(str(entry), b"", (), is_damaged=False)
         elif file is None or file.content != content:
-            needs_crl = entry == path or entry.suffix == ".crl" or not content.strip()
+            # An emptied CRL can have any name.
+            is_emptied = not content.strip() and entry.suffix not in (".lock", ".tmp")
+            needs_crl = entry == path or entry.suffix == ".crl" or is_emptied
             file = CrlFile.parse(str(entry), content, needs_crl=needs_crl)
         files.append(file)
         if sum(len(each.crls) for each in files) > MAX_CRLS:

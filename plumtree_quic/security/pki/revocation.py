@@ -208,11 +208,11 @@ class Revocation:
         file_names = {file.name for file in files}
         retired = (previous._retired | set(map(ca_id, previous.anchors))) - trusted
         previously_read = {crl.source for crl in previous.crls} - previous.unread.keys()
-        damaged = {
-            file.name: f"{file.name}: {damage}"
-            for file in files
-            if (damage := _describe_damage(file, index, had_crls=file.name in previously_read))
-        }
+        damaged = {}
+        for file in files:
+            had_crls = file.name in previously_read
+            if damage := _describe_damage(file, index, had_crls=had_crls, is_default=is_default):
+                damaged[file.name] = f"{file.name}: {damage}"
         crls = [crl for file in files for crl in file.crls]
         unusable = list(damaged.values())
         intact = [file for file in files if file.name not in damaged]
@@ -277,7 +277,7 @@ def _missing_crl_message(ca: x509.Certificate) -> str:
     )
 
 
-def _describe_damage(file: CrlFile, issuers: CaIndex, *, had_crls: bool) -> str:
+def _describe_damage(file: CrlFile, issuers: CaIndex, *, had_crls: bool, is_default: bool) -> str:
     """Return why `file` may be missing revocations, or ""."""
     if file.is_damaged or (had_crls and not file.crls):
         problem = "is not a valid CRL (PEM or DER)" if file.content.strip() else "is empty"
@@ -285,6 +285,9 @@ def _describe_damage(file: CrlFile, issuers: CaIndex, *, had_crls: bool) -> str:
     for crl in file.crls:
         if crl.signer is None and (cas := issuers.candidates(crl)):
             # Without a key identifier, damage looks the same as another CA of the same name.
+            # `certs revoke` always writes one.
+            if is_default and not crl.key_id:
+                continue
             hint = "" if crl.key_id else ", or remove it if it is from another CA of that name"
             name = format_name(cas[0].subject)
             return f"is not signed by the trusted CA {name}; copy it again{hint}"
