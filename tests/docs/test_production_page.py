@@ -100,7 +100,7 @@ async def test_api_tells_not_sent_from_outcome_unknown(monkeypatch):
             await keeper.start()
         node = net.node("api")
         await node.start()
-        monkeypatch.setattr(Node, "from_env", lambda join: node)
+        monkeypatch.setattr(Node, "from_env", lambda: node)
         api = {}
         exec(program, api)
         published = node.subscribe("charges", own=True)

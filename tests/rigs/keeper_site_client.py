@@ -41,7 +41,7 @@ async def publish(node, count):
 
 
 async def main(role, numbers):
-    node = Node.from_env()
+    node = Node.from_env(join=True)  # the previous release runs this too
 
     async def bill(message):
         if int(message.payload) in numbers:

@@ -13,6 +13,7 @@ from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.downlink import limit_downlink
 from tests.rigs.durable import logged
+from tests.rigs.lifecycle import fails_unsent
 from tests.rigs.private import payloads, policy_text, take_all, virtual
 
 pytestmark = pytest.mark.slow
@@ -123,7 +124,7 @@ async def test_only_a_call_beyond_the_first_window_waits_for_unresponsive_seeds(
     async with cluster(1, config=CONFIG) as net:
         job = net.node("job")
         net.partition("job")
-        async with job:
+        async with fails_unsent(), job:
             started_at = time.monotonic()
             await job.broadcast_many(PAYLOADS[: INITIAL_BYTES // SIZE], "data")
             assert time.monotonic() - started_at < 0.01
