@@ -1,15 +1,17 @@
 """Turns loss counters into alarms. Every increase is one, unless it is known to be harmless."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import attrs
 
 from plumtree_quic.driver.reported_gaps import RECURRING_REASONS
 from plumtree_quic.driver.streams import Streams
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages.signed import Bundle
+from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.node.consumers import Consumers
+from plumtree_quic.node.pubsub.resumption import Resumption
 from plumtree_quic.observe.losses import Loss, LossWatch
+from plumtree_quic.proto.broadcast.lost_ends import MAX_COUNT
 from plumtree_quic.proto.effects import Missed
 from plumtree_quic.store.contract import StreamKey
 
@@ -26,6 +28,7 @@ class Alarms:
 
     _streams: Streams
     consumers: Consumers
+    _resumption: Resumption
     watch: LossWatch = attrs.field(factory=LossWatch)
     _expired_count: int = 0
     # Rejected messages stay missing. These had their alarm, or need none, so their gap raises none.
@@ -63,9 +66,19 @@ class Alarms:
             self.watch.excuse("gate_refused", 1)
             self._excuse_gap(bundle)
 
+    def on_outage_lost(self, stream: StreamKey, gaps: Sequence[Range]) -> None:
+        """Judge messages from the time in which the node was stopped, which no peer has."""
+        if not self.consumers.need_outage(stream, gaps):
+            self.watch.excuse("tree_ids_missed", min(MAX_COUNT, Intervals.of(gaps).size))
+
     def _on_gaps(self, missed: Missed) -> None:
-        is_forgotten = self._streams.is_forgotten(missed.stream, *missed.gaps[0])
-        if is_forgotten or not self.consumers.need(missed):
+        if self._resumption.is_outage(missed.stream, missed.gaps):
+            was_seen = missed.gaps[-1][1] <= self._streams.expired_through(*missed.stream)
+            is_needed = not was_seen and self.consumers.need_outage(missed.stream, missed.gaps)
+        else:
+            is_forgotten = self._streams.is_forgotten(missed.stream, *missed.gaps[0])
+            is_needed = not is_forgotten and self.consumers.need(missed)
+        if not is_needed:
             self.watch.excuse(missed.reason, missed.count)
         elif (excused := self._excused.get(missed.stream)) is not None:
             spans = [span for gap in missed.gaps for span in excused.within(*gap)]

@@ -64,6 +64,7 @@ class Reassembler:
     _on_delivered: Callable[[], None]
     _defer: Callable[[StoredBundle, Callable[[], None]], set[str]]
     _on_missed: Callable[[Missed], None]
+    _notify_delegate: Callable[[StoredBundle, Sequence[Message]], None]
     # Complete messages that wait for a key, by their first chunk.
     _keyless: FairMap[StoredBundle, CompleteMessage[StoredBundle]] = attrs.field(init=False)
     # Shared by all chunk buffers.
@@ -161,8 +162,7 @@ class Reassembler:
             subscription.deliver(stored, messages, now, completed.last, unreadable)
         if not is_own:
             self.delivered += len(messages)
-            for message in messages:
-                self._callbacks.call("on_deliver", message)
+            self._notify_delegate(stored, messages)
         if is_waiting:
             owner = stored.origin.identity
             for evicted in self._keyless.add(stored, completed, owner, bundle.chunk_bytes):

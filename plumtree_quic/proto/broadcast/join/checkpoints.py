@@ -31,23 +31,18 @@ MAX_CHECKPOINTS = 32
 
 
 def make_checkpoint(
-    streams: Streams,
-    until: float,
-    held_from: Mapping[StreamKey, int],
-    *,
-    is_ordered: bool = False,
+    streams: Streams, until: float, held_from: Mapping[StreamKey, int]
 ) -> Checkpoint:
     """List the messages that arrived before `until`, recent origins first.
 
-    `held_from` has a stream's first undelivered message, where its list ends. `is_ordered` is true
-    if the node has had a FIFO subscription, which also needs the origin's later epochs again.
+    `held_from` has a stream's first undelivered message, where its list ends.
     """
     entries: list[DigestEntry] = []
     ranges_left = MAX_CHECKPOINT_RANGES
     for origin in sorted(streams.origins.values(), key=_recency, reverse=True):
         if origin is streams.local.origin:
             continue
-        for key, delivered in _delivered(origin, until, held_from, is_ordered):
+        for key, delivered in _delivered(origin, until, held_from):
             if ranges := delivered[:ranges_left]:
                 entries.append(DigestEntry(*key, tuple(ranges)))
                 ranges_left -= len(ranges)
@@ -55,27 +50,24 @@ def make_checkpoint(
 
 
 def _delivered(
-    origin: Origin, until: float, held_from: Mapping[StreamKey, int], is_ordered: bool
+    origin: Origin, until: float, held_from: Mapping[StreamKey, int]
 ) -> Iterator[tuple[StreamKey, list[Range]]]:
-    """Yield the cached ranges that arrived before `until`, for each stream from the oldest."""
+    """Yield the cached ranges that arrived before `until`, for each stream from the oldest.
+
+    If a subscriber gets a message again, it must get the origin's later ones again too. Otherwise,
+    it would be left with an older update applied on top of a newer one.
+    """
     for epoch, stream in sorted(origin.epochs.items()):
-        if is_ordered and any(key == origin.key and each < epoch for key, each in held_from):
+        if any(key == origin.key and each < epoch for key, each in held_from):
             return
         # Stop at the first open gap, because the next process would take it for history.
         last = stream.seen.end_of(stream.settled_through + 1)
         if stream.key in held_from:
             last = min(last, held_from[stream.key] - 1)
-        recent = stream.cached_since(until)
-        if is_ordered and recent:
-            # If a FIFO subscriber gets a message again, it must get the later ones again too.
-            # Otherwise, it would be left with an older update applied on top of a newer one.
-            first_recent, _ = recent[0]
-            yield stream.key, stream.cached.held.within(1, min(last, first_recent - 1))
+        if recent := stream.cached_since(until):
+            yield stream.key, stream.cached.held.within(1, min(last, recent[0][0] - 1))
             return
-        delivered = Intervals.of(stream.cached.held.within(1, last))
-        for span in recent:
-            delivered.remove(*span)
-        yield stream.key, delivered.ranges()
+        yield stream.key, stream.cached.held.within(1, last)
 
 
 def _recency(origin: Origin) -> tuple[float, MemberKey]:

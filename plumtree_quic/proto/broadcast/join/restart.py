@@ -99,6 +99,13 @@ class RestartRecovery:
         outage = self._outages.get(peer)
         return inf if outage is None else outage.synced_until
 
+    def outage_start(self, peer: NodeId, now: float) -> float:
+        """Return since when a peer that has just stopped responding may have missed messages."""
+        outage = self._outages.get(peer)
+        if outage is None or self._is_expired(outage, now):
+            return self.behind_since(peer, now)
+        return outage.synced_until
+
     def on_stopped(
         self,
         peer: NodeId,

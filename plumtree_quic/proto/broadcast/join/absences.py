@@ -1,0 +1,235 @@
+"""Remembers where stopped members were in each stream, so that they can resume or report a loss.
+
+restart.py works from the arrival times in the cache, so it forgets an outage with the messages.
+This table keeps sequence numbers instead, which stay valid after the messages have expired or moved
+to a store. refetch.py is the returning member's side.
+"""
+
+from collections.abc import Collection, Iterator, Mapping
+from itertools import islice
+from math import inf
+
+import attrs
+
+from plumtree_quic import structs
+from plumtree_quic.ids import MemberKey
+from plumtree_quic.messages.absences import (
+    MAX_ABSENCE_GROUPS,
+    MAX_POSITIONS,
+    Absence,
+    Backlog,
+    Unread,
+    digest_of,
+)
+from plumtree_quic.messages.builtin_names import GROUP_PREFIX
+from plumtree_quic.messages.signed import Record
+from plumtree_quic.proto.broadcast.missing import StreamKey
+from plumtree_quic.proto.broadcast.streams import Stream
+
+# A member that returns later is treated as new.
+MAX_ABSENCE_S = 3_600.0
+# Beyond this, the oldest absence is forgotten. Each takes at most about 200 KB, and usually 1 KB.
+MAX_ABSENCES = 1_024
+# A joining node is sent this many, the latest first. Not tuned.
+MAX_PASSED_ON = 32
+# For how long after its return a member accepts an Absence, from neighbors that link to it late.
+RETURN_WINDOW_S = 60.0
+# A replica that has run for less than this may have started together with the returning one.
+REPLACED_AFTER_S = 10.0
+
+
+@structs.define(eq=False)
+class _Absence:
+    """One stopped process.
+
+    Attributes:
+        estimate: the first missed message of each stream, as this node saw it. Several absences can
+            share the mapping. It is None until the membership protocol reports the stop.
+        reported: overrides `estimate`. It comes from the member itself, or from a peer.
+        ends: the last message of streams that this node no longer knows, or has never known.
+        groups: the groups that it was the last replica of, and when another one started.
+        next_epoch, returned_at: the member's next process, and when this node learned of it.
+    """
+
+    epoch: int
+    stopped_at: float
+    estimate: Mapping[StreamKey, int] | None = None
+    reported: Mapping[StreamKey, int] | None = None
+    ends: dict[StreamKey, int] | None = None
+    is_exact: bool = False
+    backlogs: tuple[Backlog, ...] = ()
+    groups: dict[bytes, float] | None = None
+    next_epoch: int = 0
+    returned_at: float = inf
+
+    def first_missed(self, key: StreamKey) -> int | None:
+        """Return a stream's first missed message, or None if that is unknown."""
+        sources = [each for each in (self.reported, self.estimate) if each]
+        for positions in sources:
+            if key in positions:
+                return positions[key]
+        is_truncated = sources and all(len(each) >= MAX_POSITIONS for each in sources)
+        return None if is_truncated else 1
+
+
+def group_digests(record: Record) -> list[bytes]:
+    """Return the digests of the groups that a member is a replica of."""
+    return [digest_of(name) for name in record.handlers_with_prefix(GROUP_PREFIX)]
+
+
+def most_recent(streams: Collection[Stream], limit: int) -> Collection[Stream]:
+    """Return at most `limit` streams, preferring the origins that were active last."""
+    if len(streams) <= limit:
+        return streams
+    return sorted(streams, key=lambda each: (each.origin.received_at, each.key))[-limit:]
+
+
+@attrs.define(eq=False, repr=False)
+class Absences:
+    """The members that have stopped within the last hour, oldest first."""
+
+    _streams: Mapping[StreamKey, Stream]
+    _absences: dict[MemberKey, _Absence] = attrs.field(factory=dict, init=False)
+    _last_estimate: Mapping[StreamKey, int] = attrs.field(factory=dict, init=False)
+    # The absence of the last replica of each group.
+    _last_replicas: dict[bytes, _Absence] = attrs.field(factory=dict, init=False)
+
+    def is_absent(self, member: MemberKey) -> bool:
+        """Return whether `on_stopped` has been called since the member was last alive."""
+        absence = self._absences.get(member)
+        return absence is not None and absence.estimate is not None and not absence.next_epoch
+
+    def on_stopped(
+        self, member: MemberKey, epoch: int, since: float, groups: Collection[bytes], now: float
+    ) -> None:
+        """Record a member that has missed what arrived `since`, and is the last of `groups`."""
+        absence = self._open(member, epoch, now)
+        streams = most_recent(self._streams.values(), MAX_POSITIONS)
+        estimate = {each.key: each.first_received_since(since) for each in streams}
+        if estimate != self._last_estimate:
+            self._last_estimate = estimate
+        absence.estimate = self._last_estimate
+        self._set_groups(absence, groups)
+
+    def on_reported(self, frame: Absence, now: float, *, is_passed_on: bool) -> None:
+        """Record what a leaving member has sent, or what a peer knew when this node joined."""
+        known = self._absences.get(frame.member)
+        if is_passed_on and known is not None and known.epoch > frame.epoch:
+            return
+        absence = self._open(frame.member, frame.epoch, now - frame.age_ms / 1000)
+        absence.reported = {each.stream: each.first for each in frame.positions}
+        absence.is_exact = frame.is_exact
+        absence.backlogs = frame.backlogs
+        if is_passed_on:
+            absence.estimate = {}
+            absence.ends = {each.stream: each.last for each in frame.positions}
+            self._set_groups(absence, frame.groups)
+
+    def on_alive(self, member: MemberKey, record: Record, now: float) -> None:
+        """Record that a member is running."""
+        if (absence := self._absences.get(member)) is not None:
+            if record.epoch > absence.epoch and not absence.next_epoch:
+                absence.next_epoch = record.epoch
+                absence.returned_at = now
+            elif record.epoch == absence.epoch and not absence.is_exact:
+                self._forget(member)  # it has refuted a suspicion
+        for group in group_digests(record) if self._last_replicas else ():
+            last = self._last_replicas.get(group)
+            if last is not None and last is not absence and last.groups is not None:
+                last.groups[group] = min(now, last.groups[group])
+
+    def on_stream_closed(self, stream: Stream) -> None:
+        """Remember the end of a stream that is about to be discarded, for those who missed it."""
+        for absence in self._absences.values():
+            first = absence.first_missed(stream.key)
+            if first is not None and first <= stream.seen.highest:
+                absence.ends = absence.ends or {}
+                if len(absence.ends) < MAX_POSITIONS:
+                    absence.ends[stream.key] = stream.seen.highest
+
+    def for_member(self, member: MemberKey, epoch: int, now: float) -> Absence | None:
+        """Return what to tell the process `epoch` of a member about its predecessor."""
+        self._expire(now)
+        absence = self._absences.get(member)
+        if absence is None or epoch <= absence.epoch or absence.next_epoch not in (0, epoch):
+            return None
+        if not self._is_valid(absence, now):
+            return None
+        missed = (each for each in self._positions(member, absence) if each.first <= each.last)
+        return self._to_frame(member, absence, missed, now)
+
+    def to_pass_on(self, joiner: MemberKey, now: float) -> list[Absence]:
+        """Return the absences that a joining node should know of, in case it outlives this one."""
+        absences = (
+            (member, absence)
+            for member, absence in reversed(self._absences.items())
+            if member != joiner and not absence.next_epoch and self._is_valid(absence, now)
+        )
+        return [
+            self._to_frame(member, absence, self._positions(member, absence), now)
+            for member, absence in islice(absences, MAX_PASSED_ON)
+        ]
+
+    def count_backlogs(self, now: float) -> int:
+        """Return the number of messages that wait for a member to return."""
+        waiting = (each for each in self._absences.values() if not each.next_epoch)
+        valid = (each for each in waiting if self._is_valid(each, now))
+        return sum(backlog.message_count for each in valid for backlog in each.backlogs)
+
+    def _positions(self, member: MemberKey, absence: _Absence) -> Iterator[Unread]:
+        ends = dict(absence.ends or {})
+        for key, stream in self._streams.items():
+            ends[key] = max(stream.seen.highest, ends.get(key, 0))
+        for key, last in reversed(ends.items()):
+            # A node does not deliver the messages of its own earlier processes.
+            if key[0] != member and last and (first := absence.first_missed(key)) is not None:
+                yield Unread(key, first, max(last, first - 1))
+
+    def _to_frame(
+        self, member: MemberKey, absence: _Absence, positions: Iterator[Unread], now: float
+    ) -> Absence:
+        cutoff = min(now, absence.returned_at) - REPLACED_AFTER_S
+        groups = absence.groups or {}
+        return Absence(
+            member=member,
+            epoch=absence.epoch,
+            age_ms=int(1000 * max(0.0, min(now, absence.returned_at) - absence.stopped_at)),
+            is_exact=absence.is_exact,
+            positions=tuple(islice(positions, MAX_POSITIONS)),
+            backlogs=absence.backlogs,
+            groups=tuple(group for group, replaced_at in groups.items() if replaced_at > cutoff),
+        )
+
+    def _open(self, member: MemberKey, epoch: int, stopped_at: float) -> _Absence:
+        absence = self._absences.get(member)
+        if absence is None or absence.epoch != epoch:
+            self._forget(member)
+            absence = self._absences[member] = _Absence(epoch, stopped_at)
+            self._expire(stopped_at)
+        return absence
+
+    def _set_groups(self, absence: _Absence, groups: Collection[bytes]) -> None:
+        for group in islice(groups, MAX_ABSENCE_GROUPS - len(absence.groups or ())):
+            if (earlier := self._last_replicas.get(group)) is not None and earlier.groups:
+                del earlier.groups[group]
+            self._last_replicas[group] = absence
+            absence.groups = absence.groups or {}
+            absence.groups[group] = inf
+
+    def _is_valid(self, absence: _Absence, now: float) -> bool:
+        if absence.next_epoch:
+            is_in_time = absence.returned_at < absence.stopped_at + MAX_ABSENCE_S
+            return is_in_time and now < absence.returned_at + RETURN_WINDOW_S
+        return now < absence.stopped_at + MAX_ABSENCE_S
+
+    def _expire(self, now: float) -> None:
+        while self._absences:
+            member, oldest = next(iter(self._absences.items()))
+            if len(self._absences) <= MAX_ABSENCES and self._is_valid(oldest, now):
+                break
+            self._forget(member)
+
+    def _forget(self, member: MemberKey) -> None:
+        if (absence := self._absences.pop(member, None)) is not None:
+            for group in absence.groups or ():
+                del self._last_replicas[group]

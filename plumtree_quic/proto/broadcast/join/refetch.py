@@ -1,0 +1,176 @@
+"""Fetches the messages that a restarted node's baseline would skip, although they are owed to it.
+
+Peers tell the node where its last process stopped (absences.py), and the application selects what
+it still wants. Those messages leave the baseline, so anti-entropy fetches them from any peer's
+cache or store. Whatever no peer offers returns to the baseline within seconds, and is reported as
+lost. FIFO subscriptions therefore do not wait out their gap timeout.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from math import inf
+from typing import Protocol
+
+import attrs
+
+from plumtree_quic.ids import NodeId
+from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.absences import Absence
+from plumtree_quic.messages.signed import Range
+from plumtree_quic.proto.broadcast.join.absences import RETURN_WINDOW_S
+from plumtree_quic.proto.broadcast.links import TreeLinks
+from plumtree_quic.proto.broadcast.lost_ends import MAX_COUNT, LostEnds
+from plumtree_quic.proto.broadcast.missing import StreamKey
+from plumtree_quic.proto.broadcast.streams import MAX_GAPS, Streams
+from plumtree_quic.proto.broadcast.sync.anti_entropy import AntiEntropy
+from plumtree_quic.proto.broadcast.sync.pull import Puller
+from plumtree_quic.proto.effects import Effect
+
+# A message is unavailable once every neighbor has answered a sync, and none has offered it for this
+# long. That allows for the links that have yet to come up.
+OFFER_WAIT_S = 2.0
+CHECK_INTERVAL_S = 0.5
+
+
+class Successor(Protocol):
+    """The application's side of a restart. Its methods must not call back into the protocol."""
+
+    def on_returned(self, absence: Absence) -> Mapping[StreamKey, Intervals]:
+        """Return the messages to fetch. A call with a better `absence` replaces this one."""
+
+    def on_unavailable(self, stream: StreamKey, ranges: Sequence[Range]) -> int:
+        """Handle messages that no peer has. Return how many to count in `tree_ids_missed`."""
+
+    def on_recovered(self, absence: Absence) -> None:
+        """Like `on_returned`, for a node whose store already knows what it lacks."""
+
+
+@attrs.define(eq=False, repr=False)
+class Refetcher:
+    """The returning side of an absence.
+
+    Args:
+        first_offered: returns the lowest missing message of a stream that a peer offers, or inf.
+        max_wait_s: how long offers can delay a report. By then, the messages are too old anyway.
+
+    Attributes:
+        check_at: when to call `check`; inf if nothing is awaited.
+    """
+
+    _streams: Streams
+    _links: TreeLinks
+    _sync: AntiEntropy
+    _puller: Puller
+    _lost_ends: LostEnds
+    _first_offered: Callable[[StreamKey], float]
+    _max_wait_s: float
+    successor: Successor | None = attrs.field(default=None, init=False)
+    check_at: float = attrs.field(default=inf, init=False)
+    _absence: Absence | None = attrs.field(default=None, init=False)
+    _accepts_until: float = attrs.field(default=inf, init=False)
+    # What the checkpoints of earlier processes list. It is None until the baseline is set.
+    _delivered: Mapping[StreamKey, Intervals] | None = attrs.field(default=None, init=False)
+    _is_recovered: bool = attrs.field(default=False, init=False)
+    _started_at: float = attrs.field(default=inf, init=False)
+    _awaited: dict[StreamKey, Intervals] = attrs.field(factory=dict, init=False)
+    # When each of those streams last had an offer.
+    _offered_at: dict[StreamKey, float] = attrs.field(factory=dict, init=False)
+
+    def mark_recovered(self) -> None:
+        """Note that the node has restarted from its store, and takes no baseline."""
+        self._is_recovered = True
+
+    def link_up(self, now: float) -> None:
+        """Start the time in which peers can report an absence."""
+        self._accepts_until = min(self._accepts_until, now + RETURN_WINDOW_S)
+
+    def on_absence(self, peer: NodeId, frame: Absence, now: float, effects: list[Effect]) -> None:
+        """Handle a report about an earlier process of this node. The first of the best counts."""
+        known = self._absence
+        is_better = known is None or (frame.epoch, frame.is_exact) > (known.epoch, known.is_exact)
+        if not is_better or now >= self._accepts_until:
+            return
+        self._absence = frame
+        if self._is_recovered:
+            # The store's gaps are fetched or counted anyway. Only their ends are new.
+            for each in frame.positions:
+                self._lost_ends.on_announced(peer, each.stream, each.last, now)
+            if self.successor is not None:
+                self.successor.on_recovered(frame)
+        else:
+            self._start(frame, now, effects)
+
+    def on_baseline_set(
+        self, delivered: Mapping[StreamKey, Intervals], now: float, effects: list[Effect]
+    ) -> None:
+        """Act on an absence that has arrived before the baseline."""
+        self._delivered = delivered
+        if self._absence is not None:
+            self._start(self._absence, now, effects)
+
+    def outstanding(self) -> dict[StreamKey, Intervals]:
+        """Return the selected messages that have neither arrived nor been reported."""
+        unseen = {key: self._unseen(key, seqs) for key, seqs in self._awaited.items()}
+        return {key: seqs for key, seqs in unseen.items() if seqs}
+
+    def _start(self, absence: Absence, now: float, effects: list[Effect]) -> None:
+        if self.successor is None or self._delivered is None:
+            return
+        positions = tuple(
+            each._replace(first=max(each.first, seqs.highest + 1))
+            if (seqs := self._delivered.get(each.stream)) and not absence.is_exact
+            else each
+            for each in absence.positions
+        )
+        absence = attrs.evolve(absence, positions=positions)
+        for key, seqs in self.outstanding().items():
+            self._restore(key, seqs.ranges(), effects)
+        self._awaited = {}
+        for key, wanted in self.successor.on_returned(absence).items():
+            stream = self._streams.by_key.get(key)
+            if stream is None:
+                self._awaited[key] = wanted.copy()
+                continue
+            # The other messages have arrived, or are fetched and counted like any missing ones.
+            skipped = [part for span in wanted.ranges() for part in stream.baseline.within(*span)]
+            for span in skipped:
+                if len(stream.seen) < MAX_GAPS:
+                    effects.append(self._streams.remove_from_baseline(stream, *span))
+                    self._awaited.setdefault(key, Intervals()).add(*span)
+        self._started_at = now
+        self._offered_at = dict.fromkeys(self._awaited, now)
+        self.check_at = now + CHECK_INTERVAL_S if self._awaited else inf
+        for peer in self._links.by_peer if self._awaited else ():
+            self._sync.schedule(peer, now, 0.0)
+
+    def check(self, now: float, effects: list[Effect], wait_s: float = OFFER_WAIT_S) -> int:
+        """Give up on the messages that no peer offers. Return the count for `tree_ids_missed`."""
+        if self.successor is None:
+            return 0
+        is_overdue = now - self._started_at >= self._max_wait_s
+        is_uncertain = (
+            not self._links.by_peer
+            or self._puller.is_truncated
+            or self._sync.is_unanswered(self._started_at, now)
+        )
+        count = 0
+        self._awaited = self.outstanding()
+        for key, seqs in self._awaited.items():
+            offered = inf if is_overdue else self._first_offered(key)
+            if offered <= seqs.lowest or (is_uncertain and not is_overdue):
+                self._offered_at[key] = now
+            elif now - self._offered_at[key] >= wait_s or is_overdue:
+                lost = seqs.within(seqs.lowest, int(min(seqs.highest, offered - 1)))
+                seqs.remove(seqs.lowest, lost[-1][1])
+                self._restore(key, lost, effects)
+                count += min(MAX_COUNT, self.successor.on_unavailable(key, lost))
+        self.check_at = now + CHECK_INTERVAL_S if any(self._awaited.values()) else inf
+        return count
+
+    def _unseen(self, key: StreamKey, seqs: Intervals) -> Intervals:
+        if (stream := self._streams.by_key.get(key)) is None:
+            return seqs
+        return Intervals.of(part for span in seqs.ranges() for part in stream.seen.missing(*span))
+
+    def _restore(self, key: StreamKey, ranges: Sequence[Range], effects: list[Effect]) -> None:
+        if (stream := self._streams.by_key.get(key)) is not None:
+            effects += [self._streams.add_to_baseline(stream, *span) for span in ranges]
