@@ -5,18 +5,27 @@ recognized by their sequence numbers. They are echoed back only if the client as
 """
 
 import asyncio
-from collections import OrderedDict
+import contextlib
+import math
+from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 from plumtree_quic.api.message import Gap
+from plumtree_quic.api.subscribe import MAX_SUBSCRIPTION_BYTES, MAX_SUBSCRIPTION_MESSAGES
 from plumtree_quic.client.protocol.frames import FrameWriter, pack
 from plumtree_quic.client.protocol.subscription_queue import MESSAGE_OVERHEAD_BYTES
-from plumtree_quic.errors import ConfigError, LocalProtocolError
+from plumtree_quic.errors import ConfigError, LocalProtocolError, PlumtreeError
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.node import Message, Node
 from plumtree_quic.node.node import lifecycle_of
-from plumtree_quic.node.pubsub.subscription import GapReached, OrderedSubscription, Subscription
+from plumtree_quic.node.pubsub.subscription import (
+    AnySubscription,
+    GapReached,
+    buffered_messages,
+    disable_yielding,
+    put_back,
+)
 
 # Per subscription. Beyond this limit, the oldest unacknowledged messages can no longer be
 # acknowledged, and will be redelivered.
@@ -28,6 +37,18 @@ _MAX_ECHO_RANGES = 65_536
 _CLOSE_CHECK_INTERVAL_S = 1.0
 # Messages are written in batches of about this size.
 _BATCH_BYTES = 64 << 10
+_BATCH_MESSAGES = 1_024  # suppressed echoes take time, but no space
+# A stopping node may exceed a client's credit by a full buffer. Messages are safest in the client,
+# because the next process cannot fetch those that this node published, or that have expired.
+_DRAIN_OVERDRAFT_BYTES = MAX_SUBSCRIPTION_BYTES + MAX_SUBSCRIPTION_MESSAGES * MESSAGE_OVERHEAD_BYTES
+# A large message can exceed the credit by far. Until that is repaid, a client that reads still gets
+# one message each time, up to this debt, because backpressure would otherwise take it for hung.
+_PROGRESS_OVERDRAFT_BYTES = 64 << 20
+_MAX_RESUME_ID_LENGTH = 64
+
+
+class _ClientNotReading(PlumtreeError):
+    """A subscription has closed, and its client cannot be told because its socket is full."""
 
 
 class Forwarder:
@@ -36,7 +57,14 @@ class Forwarder:
     Args:
         number: the ID of the client's subscribe call. Every frame sent to the client carries it.
         own: whether the client also wants its own broadcasts.
-        window: the flow control window (bytes sent but not yet read), or None for no limit.
+        window: for a store-backed subscription, how many bytes may be sent but not yet read.
+        credit: for any other, how many bytes may be sent before the client reads. Without either,
+            only the socket limits the rate.
+        reports_backlog: whether a backlog counts as lost when the client closes the subscription.
+        is_resumable: whether the client has sent a `resume_id`.
+
+    Attributes:
+        is_stopped: whether the remaining messages stay in the buffer for the node's next process.
     """
 
     def __init__(
@@ -44,11 +72,15 @@ class Forwarder:
         node: Node,
         writer: FrameWriter,
         number: int,
-        messages: Subscription | OrderedSubscription,
+        messages: AnySubscription,
         *,
         own: bool,
         window: int | None,
+        credit: int | None,
+        reports_backlog: bool,
+        is_resumable: bool,
     ) -> None:
+        disable_yielding(messages)  # `run` yields between batches
         self._node = node
         self._writer = writer
         self._call_number = number
@@ -56,8 +88,15 @@ class Forwarder:
         self._include_own = own
         # Sequence numbers of the client's own broadcasts that have not reached this subscription.
         self._pending_echoes = Intervals()
-        self._window_bytes = window
-        self._unread_bytes = 0
+        self.has_credit = credit is not None
+        self._credit_bytes = (window or math.inf) if credit is None else credit
+        self._is_owed_message = False
+        self._reports_backlog = reports_backlog
+        # The batches that the socket may not have accepted in full. Each has its position in the
+        # output, and its messages with the offsets at which their frames end.
+        self._batches: deque[tuple[int, list[tuple[int, Message]]]] = deque()
+        self.is_resumable = is_resumable
+        self.is_stopped = False
         self._credit_received = asyncio.Event()
         self._is_draining = False
         self._last_ack_id = 0
@@ -73,7 +112,8 @@ class Forwarder:
 
     def on_bytes_read(self, size: int) -> None:
         """Record that the client has read `size` bytes, which reopens the window."""
-        self._unread_bytes -= size
+        self._credit_bytes += size
+        self._is_owed_message = self.has_credit and self._credit_bytes > -_PROGRESS_OVERDRAFT_BYTES
         self._credit_received.set()
 
     @property
@@ -81,9 +121,33 @@ class Forwarder:
         """The number of messages that the client has not acknowledged yet."""
         return len(self._ack_callbacks)
 
-    def stop_durable_delivery(self) -> None:
-        """Stop sending messages that need an ack. They are redelivered after the node restarts."""
+    def drain(self) -> bool:
+        """Send the backlog, unless it needs acks. Return whether messages or acks are outstanding.
+
+        Messages that need an ack are redelivered after the node restarts.
+        """
         self._is_draining = True
+        self._credit_received.set()
+        self._forget_sent()
+        has_backlog = self._may_send and self._subscription.pending
+        return bool(has_backlog or self._batches or self._ack_callbacks)
+
+    def stop(self) -> bool:
+        """Stop sending, and return the messages that the socket has not accepted to the buffer.
+
+        Returns whether there were any. The caller must then abort the connection.
+        """
+        self.is_stopped = True
+        sent_position = self._writer.sent_position
+        unsent = [
+            message
+            for start, written in self._batches
+            for end, message in written
+            if start + end > sent_position
+        ]
+        self._batches.clear()
+        put_back(self._subscription, unsent)
+        return bool(unsent)
 
     async def acknowledge(self, ack_id: object) -> None:
         """Acknowledge a message and wait until the ack is durable."""
@@ -103,60 +167,81 @@ class Forwarder:
             ConnectionError: the client disconnected.
             PlumtreeError: the client or the node was too slow.
         """
-        has_ended = False
-        while not has_ended:
-            while not self._may_send:
-                self._credit_received.clear()
-                await self._credit_received.wait()
-            frames, has_ended = await self._next_frames()
-            if frames:
-                await self._send(b"".join(frames))
-            await asyncio.sleep(0)
+        with contextlib.suppress(StopAsyncIteration):
+            while True:
+                while not self._may_send:
+                    self._credit_received.clear()
+                    await self._credit_received.wait()
+                await self._wait_writable()
+                await self._send_batch()
+                await asyncio.sleep(0)
 
-    async def _send(self, frames: bytes) -> None:
-        """Write `frames` once the socket is writable. Fail if the subscription closes first."""
+    async def _wait_writable(self) -> None:
+        """Wait until the socket is writable. Fail if the subscription closes first."""
         while not self._writer.is_writable:
             try:
                 async with asyncio.timeout(_CLOSE_CHECK_INTERVAL_S):
                     await self._writer.wait_writable()
             except TimeoutError:
                 if not self._subscription.is_open:
-                    raise LocalProtocolError("subscription closed: the client stopped reading")
-        self._writer.write(frames)
+                    raise _ClientNotReading("subscription closed: the client stopped reading")
 
     @property
     def _may_send(self) -> bool:
-        # Shutdown stops only durable subscriptions. A nonzero ack ID shows that this is one.
-        if self._is_draining and self._last_ack_id:
+        # A drain stops only durable subscriptions. A nonzero ack ID shows that this is one.
+        if self.is_stopped or (self._is_draining and self._last_ack_id):
             return False
-        return self._window_bytes is None or self._unread_bytes < self._window_bytes
+        overdraft_bytes = _DRAIN_OVERDRAFT_BYTES if self._is_draining and self.has_credit else 0
+        return self._credit_bytes + overdraft_bytes > 0 or self._is_owed_message
 
-    async def _next_frames(self) -> tuple[list[bytes], bool]:
-        """Return (frames, whether the subscription has ended). Waits if no message is pending."""
+    async def _send_batch(self) -> None:
+        """Wait for a message, and write it with those behind it.
+
+        Only the first read can suspend, so a message is always either buffered or written.
+        """
         subscription = self._subscription
         size = 0
         frames: list[bytes] = []
-        while size < _BATCH_BYTES and self._may_send and (subscription.pending or not frames):
+        written: list[tuple[int, Message]] = []
+        for _ in range(_BATCH_MESSAGES):
             try:
                 item = await anext(subscription)
-                # Check again, because the node may have started to shut down while we waited.
-                frame = self._encode(item) if self._may_send else b""
-            except StopAsyncIteration:
-                return frames, True
             except GapReached:
-                frame = pack({"number": self._call_number, "gap": True})
-            if frame:
+                item = None
+            if not self._may_send:  # the node has started to shut down while we waited
+                put_back(subscription, [item] if isinstance(item, Message) else [])
+                return
+            if frame := self._encode(item):
                 frames.append(frame)
                 size += len(frame)
-        return frames, False
+                if isinstance(item, Message):
+                    written.append((size, item))
+            if size >= _BATCH_BYTES or not (subscription.pending and self._may_send):
+                break
+        if frames:
+            self._forget_sent()
+            self._batches.append((self._writer.position, written))
+            self._writer.write(b"".join(frames))
+
+    def _forget_sent(self) -> None:
+        while self._batches:
+            start, written = self._batches[0]
+            if written and start + written[-1][0] > self._writer.sent_position:
+                return
+            self._batches.popleft()
 
     def close(self) -> None:
-        """Close the node's subscription."""
+        """Close the node's subscription, and count a subscriber's backlog as lost."""
         self._subscription.close()
+        if self._reports_backlog:
+            self._reports_backlog = False
+            backlog = buffered_messages(self._subscription)
+            losses = {"messages_abandoned": sum(not self._is_echo(each) for each in backlog)}
+            lifecycle_of(self._node).subscribers.failures.add_losses(losses)
 
-    def _encode(self, item: Message | Gap) -> bytes:
-        """Encode an item for the client. Returns b"" for a suppressed echo."""
-        if isinstance(item, Gap):
+    def _encode(self, item: Message | Gap | None) -> bytes:
+        """Encode an item, or None for a gap. Returns b"" for a suppressed echo."""
+        if not isinstance(item, Message):
             return pack({"number": self._call_number, "gap": True})
         if self._pending_echoes and self._is_echo(item):
             self._pending_echoes.remove(item.seq, item.seq)
@@ -181,7 +266,8 @@ class Forwarder:
             self._ack_callbacks[self._last_ack_id] = item._acknowledge
             if len(self._ack_callbacks) > MAX_UNACKED_MESSAGES:
                 self._ack_callbacks.popitem(last=False)
-        self._unread_bytes += len(item.payload) + MESSAGE_OVERHEAD_BYTES
+        self._is_owed_message = False
+        self._credit_bytes -= len(item.payload) + MESSAGE_OVERHEAD_BYTES
         return pack({"number": self._call_number, "message": fields}, item.payload)
 
     def _is_echo(self, message: Message) -> bool:
@@ -198,3 +284,20 @@ def parse_window(window: object) -> int | None:
     if window is None or (type(window) is int and window > 0):
         return window
     raise ConfigError(f"window is {window!r:.40}: must be a positive number of bytes")
+
+
+def parse_credit(credit: object) -> int | None:
+    """Validate the `credit` field of a subscribe call."""
+    if credit is None or type(credit) is int:
+        return credit
+    raise ConfigError(f"credit is {credit!r:.40}: must be a number of bytes")
+
+
+def parse_resume_id(resume_id: object) -> str:
+    """Validate the `resume_id` field of a subscribe call."""
+    is_text = isinstance(resume_id, str) and resume_id.isascii()
+    if is_text and len(text := str(resume_id)) <= _MAX_RESUME_ID_LENGTH:
+        return text
+    raise ConfigError(
+        f"resume_id is {resume_id!r:.40}: must be up to {_MAX_RESUME_ID_LENGTH} ASCII characters"
+    )

@@ -241,17 +241,16 @@ class Client:
             own: also receive this client's broadcasts. Broadcasts from others on the same node are
                 always received. This client's earlier broadcasts may also be received with `since`,
                 with ack="manual", or after a reconnect.
-            buffer, buffer_bytes: limit the buffer in this process. The node buffers 16,384 messages
-                or 8 MiB for the client, so a larger burst can lose messages. If the node has a
-                store, you can prevent that by using when_full="wait" on all of the client's
-                subscriptions. With "wait", `buffer` and `buffer_bytes` are ignored.
+            buffer, buffer_bytes: limit the buffer in this process, unless when_full="wait". If you
+                pass none of these three, a backlog over 16 MiB stays in the node's buffer, and
+                `pending` does not include it.
             order: with "fifo", `on_gap` is called instead of yielding a `Gap`.
             when_full: with "wait", the subscription does not fail if the store evicts unread
                 messages. It continues after the gap, as it does after a lost connection.
             since: past messages are replayed only once, not again after the node restarts.
             name: nodes that share a state directory each keep their own durable subscriptions.
-            on_gap: also called after a reconnect, and in a forked child. Without it, a lost
-                connection is only logged.
+            on_gap: also called after a reconnect, and in a forked child. Without it, a
+                connection that breaks, or a node's crash, is only logged.
         """
         from plumtree_quic.api.subscribe import SubscribeOptions
         from plumtree_quic.client.subscriptions import ClientSubscription

@@ -91,6 +91,9 @@ async def test_malformed_frame_closes_only_its_own_connection(node, tmp_path, fr
         {"op": "request", "node_id": 7},
         {"op": "subscribe", "topics": "orders"},
         {"op": "subscribe", "topics": [7]},
+        {"op": "subscribe", "credit": "much"},
+        {"op": "subscribe", "resume_id": "x" * 65},
+        {"op": "subscribe", "slows_publishers": "no"},
     ],
     ids=repr,
 )
@@ -135,13 +138,13 @@ async def write_until_closed(writer):
 
 
 async def test_subscriber_that_never_reads_is_disconnected(node, tmp_path, monkeypatch):
-    monkeypatch.setattr(client_sessions, "MAX_BUFFERED_MESSAGES", 10)
     monkeypatch.setattr(client_feed, "_CLOSE_CHECK_INTERVAL_S", 0.01)
     async with AsyncClient(tmp_path) as other, raw_client(tmp_path) as (frames, writer):
         writer.write(pack({"number": 1, "op": "subscribe", "topics": ["large"]}))
         assert (await frames.next())[0] == {"number": 1, "answer": {}}
         async with other.subscribe("small") as messages:
             (stuck,) = [each for each in inside.subscriptions(node) if each.topic == ("large",)]
+            stuck._buffer.max_items = 10
             while stuck.is_open:
                 await node.broadcast(bytes(60_000), "large")
             await write_until_closed(writer)

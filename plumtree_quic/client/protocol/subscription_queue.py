@@ -1,6 +1,8 @@
 """The client side of one subscription: its buffer, its state and its flow control."""
 
 import copy
+import os
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any
@@ -23,6 +25,10 @@ OnGap = Callable[[], Awaitable[object]] | Callable[[], object]
 
 WINDOW_BYTES = 1 << 20
 """The flow-control window of a store-backed subscription: the most unread bytes in transit."""
+CREDIT_BYTES = 16 << 20
+"""The window of other subscriptions. It is larger, because a node's crash loses its buffer."""
+# A node counts a client that returns no credit for a few seconds as hung, and stops waiting for it.
+_PROGRESS_INTERVAL_S = 0.25
 MESSAGE_OVERHEAD_BYTES = 100
 """The bytes that each message uses of the window, on top of its payload (docs/wire.md)."""
 
@@ -39,6 +45,7 @@ class SubscriptionQueue:
         grant_credit: allows the node to send this many more bytes.
         has_started: whether a node has ever accepted the subscription.
         is_open: whether more messages may arrive.
+        reports_backlog: whether the node counts its backlog as lost when the subscription closes.
         dead_letter: a topic for which the node checks the permission to publish.
         on_dead_letter_error: called with the reason if that check fails.
         on_loss: called with a reason and a count when the buffer overflows.
@@ -56,6 +63,7 @@ class SubscriptionQueue:
         )
         self.unsubscribe: Callable[[], None] = _do_nothing
         self.grant_credit: Callable[[int], None] = _do_nothing
+        self.reports_backlog = False
         self.dead_letter: str | None = None
         self.on_dead_letter_error: Callable[[str], None] = _do_nothing
         self.on_loss: Callable[[str, int], None] = _do_nothing
@@ -64,7 +72,13 @@ class SubscriptionQueue:
         self.waiters: WaiterSet = set()
         self._options = options
         self._since_ms = options.since_ms
+        self._resume_id = os.urandom(16).hex()
+        # The ID and epoch of the node that last accepted the subscription.
+        self._last_node: tuple[str, int | None] | None = None
+        # Whether the current node has accepted the subscription with flow control.
+        self._may_grant = False
         self._ungranted_credit = 0
+        self._next_grant_at = 0.0
         self._error: PlumtreeError | None = None
         self._has_unreported_gap = starts_with_gap
 
@@ -86,6 +100,15 @@ class SubscriptionQueue:
             fields["since"] = self._since_ms / 1000
         if options.reads_from_store:
             fields["window"] = WINDOW_BYTES
+        elif options.slows_publishers:
+            # Reading the messages from an earlier connection returns credit too.
+            unread_bytes = self.buffer.size + self.buffer.pending * MESSAGE_OVERHEAD_BYTES
+            fields["credit"] = CREDIT_BYTES - unread_bytes
+            fields["subscriber"] = self.reports_backlog
+        fields["slows_publishers"] = options.slows_publishers
+        fields["resume_id"] = self._resume_id
+        if self._last_node is not None:
+            fields["last_node"], fields["last_epoch"] = self._last_node
         if self.dead_letter is not None:
             fields["dead_letter"] = self.dead_letter
         return fields
@@ -99,6 +122,14 @@ class SubscriptionQueue:
     def pending(self) -> int:
         """The number of queued messages and gaps."""
         return len(self.buffer.items)
+
+    def on_accepted(self, node_id: str, answer: dict[str, Any]) -> None:
+        """Apply a node's answer to the `subscribe` call."""
+        self._last_node = node_id, answer.get("epoch")
+        self._may_grant = self._options.reads_from_store or "credit" in answer
+        # Credit limits the buffer, and the node's own buffer decides when the reader is too slow.
+        self.buffer.when_full = "wait" if self._may_grant else self._options.when_full
+        self._return_credit(())  # for what was read while the node had not answered
 
     def put_frames(self, frames: deque[ClientFrame], make_ack: Callable[[int], Any]) -> None:
         """Move `frames` into the queue. `make_ack` builds an `ack` from a cursor (key "place")."""
@@ -137,6 +168,7 @@ class SubscriptionQueue:
     def interrupt(self) -> None:
         """Record that the connection to the node was lost, so that a gap follows."""
         self.unsubscribe = self.grant_credit = _do_nothing
+        self._may_grant = False
         self._ungranted_credit = 0
         self._has_unreported_gap = True
 
@@ -158,23 +190,26 @@ class SubscriptionQueue:
     def pop(self) -> "Message | None":
         """Remove and return the next message, or None for a gap."""
         message = self.buffer.pop()
-        if message is not None and self._options.reads_from_store:
+        if message is not None:
             self._return_credit([message])
         return message
 
     def pop_many(self, max_count: int) -> "list[Message]":
         """Remove and return up to `max_count` messages, stopping before a gap."""
         messages = self.buffer.pop_many(max_count) if max_count else []
-        if self._options.reads_from_store:
-            self._return_credit(messages)
+        self._return_credit(messages)
         return messages
 
     def _return_credit(self, messages: "Sequence[Message]") -> None:
         for message in messages:
             self._ungranted_credit += len(message.payload) + MESSAGE_OVERHEAD_BYTES
-        if self._ungranted_credit * 2 >= WINDOW_BYTES:
+        if not (self._may_grant and self._ungranted_credit):
+            return
+        is_progress_due = bool(self.buffer.items) and time.monotonic() >= self._next_grant_at
+        if is_progress_due or self._ungranted_credit * 2 >= WINDOW_BYTES:
             self.grant_credit(self._ungranted_credit)
             self._ungranted_credit = 0
+            self._next_grant_at = time.monotonic() + _PROGRESS_INTERVAL_S
 
 
 def _do_nothing(*_: object) -> None:

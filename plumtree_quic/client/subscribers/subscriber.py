@@ -66,6 +66,7 @@ class Subscriber:
         self._queue = SubscriptionQueue(
             options, reports_gaps=self.on_gap is not None, starts_with_gap=True
         )
+        self._queue.reports_backlog = self.on_gap is None
         self._queue.dead_letter = self.work.dead_letter
         self._queue.on_dead_letter_error = self._log_dead_letter_error
         return self._queue

@@ -270,8 +270,8 @@ class Connection:
             for queue in self._queues:
                 queue.buffer.discard(lambda message: _ack_session(message) is session)
             if lost_queues and self.is_open:
-                text = "lost the connection to %s; %d subscriptions may miss messages until a node "
-                self._warn("client.lost", text + "is back", session.path, len(lost_queues))
+                text = "lost the connection to %s; %d subscriptions are waiting for a node"
+                self._warn("client.lost", text, session.path, len(lost_queues))
         self._wake_all()
 
     def _wake_all(self) -> None:
@@ -373,7 +373,9 @@ class Connection:
             raise
 
     def _subscribe(self, session: Session, queue: "SubscriptionQueue") -> None:
-        if (old_call := self._queues[queue]) is not None:
+        if (old_call := self._queues[queue]) is not None and not queue.options.name:
+            old_call.session.cancel(old_call)
+        elif old_call is not None:
             # The old node is leaving. Ignore its messages, but keep the subscription open there,
             # because acks for messages already delivered still need it.
             old_call.on_change = lambda call: call.items.clear()
@@ -392,9 +394,13 @@ class Connection:
 
     def _deliver(self, queue: "SubscriptionQueue", call: ClientCall) -> None:
         if call.error is None:
-            if call.response and (reason := call.response[0].pop("dead_letter_error", None)):
+            answer = call.response[0]
+            if reason := answer.pop("dead_letter_error", None):
                 self.driver.log(partial(queue.on_dead_letter_error, reason))
+            queue.on_accepted(call.session.node_id, answer)
             queue.put_frames(call.items, partial(_Ack, self, call))
+            if call.session.is_leaving:
+                self._wake_all()  # another node may be able to take over
         elif isinstance(call.error, CallNotStarted) or not call.session.is_open:
             self._wake_all()
         else:
