@@ -233,7 +233,7 @@ class Forwarder:
     def close(self) -> None:
         """Close the node's subscription, and count a subscriber's backlog as lost."""
         self._subscription.close()
-        if self._reports_backlog:
+        if self._reports_backlog and not self.is_stopped:
             self._reports_backlog = False
             backlog = buffered_messages(self._subscription)
             losses = {"messages_abandoned": sum(not self._is_echo(each) for each in backlog)}

@@ -47,6 +47,7 @@ class AdminService:
     Attributes:
         settings: the settings that the node was created from, or None.
         has_own_server: whether the application created its own `AdminServer`.
+        serves_clients: whether a server for local clients has been created.
         automatic: the server that `run` or `lifespan` starts if the application has none.
         on_leave: called when an operator runs `plumtree-quic leave`.
         socket_issues: why the deleted Unix sockets cannot be restored, for `Node.health`.
@@ -54,6 +55,7 @@ class AdminService:
 
     settings: Settings | None = None
     has_own_server: bool = False
+    serves_clients: bool = False
     automatic: "AdminServer | None" = None
     on_leave: Callable[[], None] = lambda: None
     socket_issues: tuple[CallbackIssue, ...] = ()

@@ -11,6 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
+from math import inf
 
 import attrs
 
@@ -31,7 +32,7 @@ from plumtree_quic.messages.absences import (
 from plumtree_quic.node.pubsub.catchup import PAGE_BYTES
 from plumtree_quic.node.pubsub.delivery import Delivery
 from plumtree_quic.node.pubsub.readers import Reader
-from plumtree_quic.node.pubsub.subscription import AnySubscription, unread_messages
+from plumtree_quic.node.pubsub.subscription import AnySubscription, buffered_messages
 from plumtree_quic.store.contract import MessageStore, Page, StreamKey
 from plumtree_quic.wire.absences import decode_saved_backlogs, encode_saved_backlogs
 from plumtree_quic.wire.values import MAX_ITEMS
@@ -91,7 +92,7 @@ class Handover:
     _store: MessageStore | None
     _failures: Failures
     _has_instance_name: bool
-    _is_stopping: bool = False
+    _stopping_at: float = inf
     # Iterators that were closed by a cancellation, and when.
     _canceled: list[tuple[float, AnySubscription]] = attrs.field(factory=list)
     # Iterators that closed during the stop, each with a subscription that took over from it.
@@ -119,7 +120,7 @@ class Handover:
         reader = self._delivery.resumption.readers.get(subscription)
         if reader is None or not reader.can_resume or reader.options.is_client:
             return
-        if self._is_stopping:
+        if self._stopping_at < inf:
             self._replace(subscription, reader)
         elif is_canceled and subscription.pending:
             self._canceled.append((time.monotonic(), subscription))
@@ -131,7 +132,7 @@ class Handover:
 
     def begin(self) -> None:
         """Start the shutdown. From now on, an iterator that closes keeps its backlog."""
-        self._is_stopping = True
+        self._stopping_at = min(self._stopping_at, time.monotonic())
         self.expire_canceled()
         for _, subscription in self._canceled:
             if (reader := self._delivery.resumption.readers.get(subscription)) is not None:
@@ -161,11 +162,11 @@ class Handover:
                 continue
             if subscription.is_open:
                 last = subscription
-                messages = unread_messages(subscription)
+                messages = buffered_messages(subscription)
             elif subscription in self._replacements and reader.name not in open_names:
                 open_names.add(reader.name)  # a loop may have opened it many times
                 last = self._replacements[subscription]
-                messages = unread_messages(subscription) + unread_messages(last)
+                messages = buffered_messages(subscription) + buffered_messages(last)
             else:
                 continue
             end, spanning = self._end_of(last, self._delivery.next_offset_of(last))
@@ -200,10 +201,13 @@ class Handover:
     ) -> _Unfinished:
         firsts: dict[StreamKey, int] = {}
         counts: Counter[StreamKey] = Counter()
+        # An iterator receives until the node has left. Like what a closed subscriber misses in that
+        # time, those messages are no backlog to raise an alarm about.
+        cutoff = self._stopping_at if reader.options.subscriber is None else inf
         for message in messages:
             stream = (member_key(message.origin), message.epoch)
             firsts[stream] = min(message.seq, firsts.get(stream, message.seq))
-            counts[stream] += 1
+            counts[stream] += message.received_at < cutoff
         # A part of the previous process's backlog may still be on its way.
         outstanding = self._delivery.streams.outstanding()
         ends = self._delivery.streams.last_seen()

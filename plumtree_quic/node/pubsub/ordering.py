@@ -7,7 +7,7 @@ depends on repairs, store commits, keys and the chunks of large messages.
 import asyncio
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import attrs
 
@@ -19,6 +19,7 @@ from plumtree_quic.node.pubsub.catchup import CatchUp
 from plumtree_quic.node.pubsub.chunks import ChunkBuffer
 from plumtree_quic.node.pubsub.fifo import HeldRange, MissingRange
 from plumtree_quic.node.pubsub.registry import SubscriptionRegistry
+from plumtree_quic.node.pubsub.startup_log import StartPosition
 from plumtree_quic.node.pubsub.subscription import (
     OrderedSubscription,
     has_open_gap,
@@ -52,8 +53,10 @@ class Ordering:
     _is_release_soon: bool = False
     _held_since: float = 0.0
 
-    def new_subscription(self, options: SubscribeOptions) -> OrderedSubscription:
-        """Create a subscription, and set its start in each known stream."""
+    def new_subscription(
+        self, options: SubscribeOptions, positions: Sequence[StartPosition] | None = None
+    ) -> OrderedSubscription:
+        """Create a subscription that starts at `positions`, or else at each stream's next."""
         config = self._config
         gap_timeout_s = options.gap_timeout_s
         self._streams.has_ordered_reader = True
@@ -80,9 +83,9 @@ class Ordering:
         ordered_ref = weakref.ref(ordered)  # a cycle would keep an abandoned subscription open
         now = time.monotonic()
         chunks = self._live_chunks
-        for origin, epoch, seq in self._streams.start_positions(
-            from_store=options.reads_from_store
-        ):
+        if positions is None:
+            positions = self._streams.start_positions(from_store=options.reads_from_store)
+        for origin, epoch, seq in positions:
             start_seq = None if seq is None else chunks.start_seq(origin, epoch, seq)
             ordered.start_at(origin, epoch, start_seq, now)
         return ordered

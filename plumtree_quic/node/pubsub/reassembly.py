@@ -9,6 +9,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
+from operator import methodcaller
 
 import attrs
 
@@ -30,7 +31,8 @@ from plumtree_quic.node.pubsub.chunks import (
 )
 from plumtree_quic.node.pubsub.encryption import Decrypter
 from plumtree_quic.node.pubsub.registry import SubscriptionRegistry
-from plumtree_quic.node.pubsub.subscription import OrderedSubscription
+from plumtree_quic.node.pubsub.startup_log import StartupLog
+from plumtree_quic.node.pubsub.subscription import AnySubscription, OrderedSubscription
 from plumtree_quic.proto.effects import Missed
 from plumtree_quic.security.private.fair_map import FairMap
 from plumtree_quic.store.contract import MessageStore, Page, StoredBundle, StreamKey
@@ -63,6 +65,7 @@ class Reassembler:
     _decrypter: Decrypter
     _on_delivered: Callable[[], None]
     _defer: Callable[[StoredBundle, Callable[[], None]], set[str]]
+    _startup_log: StartupLog
     _on_missed: Callable[[Missed], None]
     _notify_delegate: Callable[[StoredBundle, Sequence[Message]], None]
     # Complete messages that wait for a key, by their first chunk.
@@ -113,12 +116,17 @@ class Reassembler:
         is_own = stored.origin == self._local_id
         subscriptions = self._subscriptions.match_live(bundle.topics, is_own)
         is_hidden = self._decrypter.skips_chunk(bundle)
+        log = self._startup_log
         if is_hidden or bundle.chunk_bytes > self._max_message_bytes:
             self.oversized += not (is_own or is_hidden) and bundle.chunk_index == 0
             for subscription in subscriptions:
                 subscription.deliver(stored, [], now)
+            if log.is_open:
+                log.add(stored, [], methodcaller("deliver", stored, [], now))
             return
-        if is_own and not subscriptions:
+        if is_own and not (subscriptions or log.is_open):
+            if log.counts_misses and bundle.chunk_index == 0:
+                log.add_missed(bundle.topics, 1)
             return
         incomplete_count = len(self.chunks)
         completed = self.chunks.put(bundle, stored, now, stored.link)
@@ -146,20 +154,27 @@ class Reassembler:
             and any(self._defer(chunk, resume) for chunk in reversed(completed.chunks))
         )
         awaited_topics = bundle.topics if is_waiting else ()
-        subscriptions = [
-            each
-            for each in self._subscriptions.match_live(bundle.topics, is_own)
-            if not isinstance(each, OrderedSubscription)
-            or each.is_due(bundle, awaited_topics, is_retry=is_retry)
-        ]
+        subscriptions = self._subscriptions.match_live(bundle.topics, is_own)
         if is_lost and not is_waiting:
             self._decrypter.count_lost(bundle, 1, bundle.topics)
         messages = [] if lacks_key else self.assemble(completed.chunks)
         now = time.monotonic()
+        last = completed.last
+
+        def pass_to(subscription: AnySubscription) -> None:
+            if not isinstance(subscription, OrderedSubscription) or subscription.is_due(
+                bundle, awaited_topics, is_retry=is_retry
+            ):
+                is_gap = is_lost and subscription.matches(bundle.topics[0])
+                unreadable = [bundle.chunk_range] if is_gap else []
+                subscription.deliver(stored, messages, now, last, unreadable)
+
         for subscription in subscriptions:
-            is_gap = is_lost and subscription.matches(bundle.topics[0])
-            unreadable = [bundle.chunk_range] if is_gap else []
-            subscription.deliver(stored, messages, now, completed.last, unreadable)
+            pass_to(subscription)
+        if self._startup_log.is_open:
+            self._startup_log.add(stored, messages, pass_to)
+        elif self._startup_log.counts_misses:
+            self._startup_log.add_missed(bundle.topics, len(messages))
         if not is_own:
             self.delivered += len(messages)
             self._notify_delegate(stored, messages)
@@ -261,3 +276,6 @@ class Reassembler:
                 self._on_missed(Missed.of(dropped.reason.counter, dropped.chunks[0].bundle))
             for subscription in self._subscriptions.match_live(topics, origin == self._local_id):
                 subscription.on_message_dropped(origin, dropped, time.monotonic())
+            if self._startup_log.is_open:
+                replay = methodcaller("on_message_dropped", origin, dropped, time.monotonic())
+                self._startup_log.add(dropped.chunks[0], [], replay)

@@ -37,6 +37,8 @@ logger = logging.getLogger("plumtree_quic")
 
 # How long a backlog waits for its iterator or client to subscribe again. Not tuned.
 CLAIM_TIMEOUT_S = 30.0
+# How long a restarted node may take to link to a former neighbor, which has its backlogs.
+ABSENCE_WAIT_S = 3.0
 
 
 def _to_ranges(entries: Iterable[Unread]) -> dict[StreamKey, Intervals]:
@@ -63,7 +65,7 @@ class Resumption:
         unclaimed: the backlogs that wait for their subscription.
         outage: the messages that were published while the node was stopped, if it wants them.
         on_lost: called with those that no peer has.
-        on_unclaimed: called when a backlog from the peers starts to wait for its subscription.
+        on_change: called when `expects_late_reader` may have changed.
     """
 
     _failures: Failures
@@ -77,13 +79,14 @@ class Resumption:
     on_lost: Callable[[StreamKey, Sequence[Range]], None] = attrs.field(
         default=lambda *_: None, init=False
     )
-    on_unclaimed: Callable[[], None] = attrs.field(default=lambda: None, init=False)
+    on_change: Callable[[], None] = attrs.field(default=lambda: None, init=False)
     _absence: Absence | None = attrs.field(default=None, init=False)
     _is_long: bool = attrs.field(default=False, init=False)
     _reserved: Ranges = attrs.field(factory=dict, init=False)
     # Each backlog's messages that would have to be reported if they were lost.
     _unreported: dict[Backlog, int] = attrs.field(factory=dict, init=False)
     _claim_deadline: float = attrs.field(default=inf, init=False)
+    _expects_absence_until: float = attrs.field(default=-inf, init=False)
     _delegate: Refetched | None = attrs.field(default=None, init=False)
     # Whether a subscription without `on_gap` has been opened, by whether it was registered.
     _has_strict: dict[bool, bool] = attrs.field(factory=dict, init=False)
@@ -141,11 +144,21 @@ class Resumption:
         assert subscriber is not None
         return not reader.is_group or self.is_last_replica(subscriber.name)
 
+    def expects_late_reader(self) -> bool:
+        """Whether a subscription that has yet to open may get a backlog from the peers."""
+        is_waiting = bool(self.unclaimed) and self.saved is None
+        return is_waiting or time.monotonic() < self._expects_absence_until
+
     def is_for_delegate(self, stored: StoredBundle) -> bool:
         """Whether `Delegate.on_deliver` gets a bundle's messages."""
         return self._delegate is None or not self._delegate.excludes(stored)
 
     # --- `Successor` ------------------------------------------------------------------------------
+
+    def on_restarted(self) -> None:
+        """See `Successor`."""
+        self._expects_absence_until = time.monotonic() + ABSENCE_WAIT_S
+        self.on_change()
 
     def on_returned(self, absence: Absence) -> Ranges:
         """See `Successor`."""
@@ -176,8 +189,9 @@ class Resumption:
         for subscription, reader in readers:
             self._restrict(subscription, reader)
         self._delegate = Refetched(self._reserved, self.outage) if self._reserved else None
-        if self.unclaimed:
-            self.on_unclaimed()
+        if absence.is_exact:
+            self._expects_absence_until = -inf
+        self.on_change()
         return wanted
 
     def on_recovered(self, absence: Absence) -> None:

@@ -64,13 +64,11 @@ class StartupLog:
     _missed: Counter[str | None] = attrs.field(factory=Counter)
 
     def open(self, start_positions: Sequence[StartPosition], missed_count: int) -> None:
-        """Start recording, unless that has happened. `missed_count` messages came too early."""
-        if not self.counts_misses:
-            self.is_open = True
-            self.counts_misses = True
-            self.start_positions = start_positions
-            self.add_missed((), missed_count)
-            self.expire()
+        """Start recording. `missed_count` messages came too early."""
+        self.is_open = True
+        self.counts_misses = True
+        self.start_positions = start_positions
+        self.add_missed((), missed_count)
 
     def add(self, stored: StoredBundle, messages: Sequence[Message], replay: Replay) -> None:
         """Record the delivery of a bundle's `messages`, evicting the oldest if the log is full."""
@@ -116,5 +114,12 @@ class StartupLog:
             while self._entries:
                 self._evict_oldest()
         if age_s >= ALARM_PERIOD_S:
-            self.counts_misses = False
-            self._missed.clear()
+            self.close()
+
+    def close(self) -> None:
+        """Stop recording and counting, because no subscription is expected to resume."""
+        self.is_open = False
+        self.counts_misses = False
+        self._entries.clear()
+        self._size = 0
+        self._missed.clear()

@@ -34,6 +34,9 @@ CHECK_INTERVAL_S = 0.5
 class Successor(Protocol):
     """The application's side of a restart. Its methods must not call back into the protocol."""
 
+    def on_restarted(self) -> None:
+        """Note that a peer knows an earlier process of this node. `on_returned` may follow."""
+
     def on_returned(self, absence: Absence) -> Mapping[StreamKey, Intervals]:
         """Return the messages to fetch. A call with a better `absence` replaces this one."""
 
