@@ -1,7 +1,7 @@
-"""Remembers which messages of a partly accepted bundle the application has rejected.
+"""Remembers which messages of a bundle the application has rejected, which can be all of them.
 
-A signed bundle cannot be split. It is stored whole, so that its valid messages can be replayed, and
-whatever decodes it omits the others. Peers and keepers are never told that the node has it.
+A signed bundle cannot be split. It is stored and relayed whole, because each node decides for
+itself, and whatever decodes it on this node omits the rejected messages.
 
 A store has no table for this, so each verdict is saved like the timestamps in
 proto/broadcast/streams.py, as the floor of a dummy stream:
@@ -42,7 +42,7 @@ class _Verdict:
 
 @attrs.define(eq=False, repr=False)
 class PartialBundles:
-    """The partly accepted bundles that are stored or still await delivery.
+    """The bundles with rejected messages that are stored or still await delivery.
 
     Attributes:
         rejected: the sequence numbers of each one's rejected messages.
@@ -69,8 +69,6 @@ class PartialBundles:
         self.rejected[key] = Intervals.of(rejected)
         self._verdicts[key] = _Verdict(last)
         self.next_sweep_at = min(self.next_sweep_at, now + SWEEP_INTERVAL_S)
-        if self._store is not None:
-            self._driver.core.broadcasts.streams.withhold(key[:2], key[2], last)
 
     def on_delivered(self, bundle: Bundle) -> None:
         """Forget a verdict at once if nothing can decode the bundle again."""
@@ -104,7 +102,7 @@ class PartialBundles:
     def _is_in_use(self, key: BundleKey) -> bool:
         seqs = (key[2], self._verdicts[key].last)
         stream = self._driver.core.broadcasts.streams.by_key.get(key[:2])
-        is_stored = bool(stream and stream.withheld and stream.withheld.overlaps(*seqs))
+        is_stored = stream is not None and stream.stored.overlaps(*seqs)
         return is_stored or self._persistence.is_pending(key[:2], seqs)
 
     def _forget(self, key: BundleKey) -> None:

@@ -87,7 +87,7 @@ async def test_body_that_validate_cannot_open_is_rejected(pki, monkeypatch):
         monkeypatch.setattr(wire, "build_bundle", lambda **options: build_malformed(real, options))
         await a.broadcast(b"spoiled")
         await until(lambda: inside.core(b).bundles_rejected == 1)
-        assert b.stats()["bundles_delivered"] == 0
+        assert b.stats()["messages_delivered"] == 0
 
 
 @virtual

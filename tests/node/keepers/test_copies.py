@@ -195,13 +195,13 @@ async def test_headers_that_leave_no_room_for_a_retry_are_not_confirmed():
 
 
 @virtual
-async def test_rejected_job_is_refused():
+async def test_job_that_a_keeper_rejects_is_still_kept():
     async with cluster(0) as net:
         vault = await Vault(net).open_all("a")
         await vault.keeper("b", node_options={"rejected": [b"0"]})
         await asyncio.sleep(3)
         receipt = await vault.publish(1)
-        assert "keeper#b: " in await vault.refusal(receipt, timeout=0.4)
+        assert await vault.refusal(receipt, timeout=0.4) == ""
 
 
 @virtual

@@ -1,4 +1,4 @@
-"""`Delegate.validate` rejects one message. The others in its bundle are delivered, not relayed."""
+"""`Delegate.validate` decides which messages a node delivers, never which it relays."""
 
 import asyncio
 import contextlib
@@ -138,23 +138,44 @@ async def test_history_is_validated_by_message():
         assert not live.pending
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("batch", [BUNDLE, [b"bad"]], ids=["in part", "whole"])
 @virtual
-async def test_bundle_is_neither_relayed_nor_served_from_the_store(restarts):
-    store = MemoryStore()
-    options = {"r": {"delegate": Validator(), "store": store}, "z": {"store": MemoryStore()}}
+async def test_rejected_bundle_is_relayed(batch):
+    last = Losses()
+    options = {"r": {"delegate": Validator()}, "z": {"delegate": last}}
     async with cluster(0, config=CONFIG) as net, connected_by(net, ["pr", "rz"], **options) as n:
         await asyncio.sleep(10)
-        for batch in ([b"before"], BUNDLE, [b"after"]):
-            await n["p"].broadcast_many(batch, "orders")
-            await asyncio.sleep(1)
-        if restarts:
-            await n["r"].leave()
-            await n["r"].shutdown()
-            await net.node("r", store=store).start()
-        orders = n["z"].subscribe("orders", since=0)
-        assert payloads(await take_all(orders, 120)) == [b"before", b"after"]
+        strict, lenient = (n[name].subscribe("orders", order="fifo") for name in "rz")
+        await batching(n["p"]).broadcast_many(batch, "orders")
+        await asyncio.sleep(1)
+        await n["p"].broadcast(b"after", "orders")
+        assert payloads(await take_all(lenient)) == [*batch, b"after"]
+        valid = [each for each in batch if each != b"bad"]
+        assert payloads(await take_all(strict)) == [*valid, b"after"]
+        assert n["r"].stats()["tree_refused"] == 1
+        assert not verdicts(n["r"])
+        assert not last.counts
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("batch", [BUNDLE, [b"bad"]], ids=["in part", "whole"])
+@virtual
+async def test_rejected_bundle_is_served_from_the_store_after_a_restart(batch):
+    store = MemoryStore()
+    async with publisher_and_reader(store=store) as (net, publisher, reader):
+        reader.subscribe("orders", **DURABLE).close()
+        await publisher.broadcast_many(batch, "orders")
+        await asyncio.sleep(1)
+        await start(net, "seed")  # has none of the messages
+        for node in (publisher, reader):
+            await node.leave()
+            await node.shutdown()
+        reader = await start(net, "r", store=store)
+        late = await start(net, "z", store=MemoryStore())
+        assert payloads(await take_all(late.subscribe("orders", since=0), 10)) == batch
+        valid = [each for each in batch if each != b"bad"]
+        async with reader.subscribe("orders", **DURABLE) as orders:
+            assert payloads(await take_all(orders)) == valid
 
 
 @virtual
@@ -280,7 +301,7 @@ async def test_group_handles_the_valid_messages_once(options, topic):
 
 @pytest.mark.slow
 @virtual
-async def test_keeper_neither_offers_the_bundle_nor_reports_it_as_expired():
+async def test_keeper_offers_a_bundle_that_it_rejects_in_part():
     async with cluster(0) as net:
         shop = Shop(net, keepers="/node/keeper")
         store = MemoryStore(retention_s=300)
@@ -297,7 +318,7 @@ async def test_keeper_neither_offers_the_bundle_nor_reports_it_as_expired():
         await asyncio.sleep(120)
         await shop.add(1)
         await asyncio.sleep(400)
-        assert (shop.calls, shop.losses) == ([2], {"tree_refused": 1})
+        assert (sorted(shop.calls), shop.losses) == ([0, 1, 2], {"tree_refused": 1})
 
 
 @pytest.mark.slow
