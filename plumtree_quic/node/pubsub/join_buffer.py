@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import attrs
 
 from plumtree_quic import structs, wire
+from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.driver.publish.publisher import Publisher
 from plumtree_quic.messages.keys import Provenance
 from plumtree_quic.node.pubsub.receipt import Receipt, make_receipt, update_epoch
@@ -26,7 +27,7 @@ class _BufferedBroadcast:
 
 @attrs.define(eq=False, repr=False)
 class JoinBuffer:
-    """Holds up to `max_messages` broadcasts that a node accepts before it has joined.
+    """Holds the broadcasts that a node accepts before it has joined.
 
     If they were sent right away, a member that this node has not discovered yet could later assume
     that they were sent before that member joined, and never request them.
@@ -40,7 +41,7 @@ class JoinBuffer:
 
     _state: NodeState
     _publisher: Publisher
-    _max_messages: int
+    _config: PlumtreeConfig
     closed: asyncio.Event = attrs.field(factory=asyncio.Event)
     done: asyncio.Event = attrs.field(factory=asyncio.Event)
     seed_wait_over: asyncio.Event = attrs.field(factory=asyncio.Event)
@@ -65,7 +66,8 @@ class JoinBuffer:
         last_seq = self._count + len(payloads)
         # Use the lower limit for any topic, because it may be private by the time of the flush.
         needs_chunking = max(map(len, payloads)) > wire.MAX_SEALED_PAYLOAD_BYTES
-        if self.closed.is_set() or last_seq > self._max_messages or needs_chunking:
+        max_messages = self._config.message_cache_max_size or self._config.join_buffer_size
+        if self.closed.is_set() or last_seq > max_messages or needs_chunking:
             return None
         self._count = last_seq
         self._size_bytes += sum(map(len, payloads)) + len(headers) * len(payloads)

@@ -194,7 +194,7 @@ async def test_health_uses_the_node_counters_and_configured_thresholds(pki, monk
         assert a.health().status is HealthStatus.HEALTHY
         broadcasts, driver = inside.core(a).broadcasts, inside.driver(a)
         monkeypatch.setattr(broadcasts, "grafted_range_count", lambda: 7)
-        monkeypatch.setattr(broadcasts, "cached_message_count", lambda: 9_900)
+        monkeypatch.setattr(broadcasts, "cache_usage", lambda: 0.99)
         driver.counters.bundles_delivered = 100
         broadcasts.counters.tree_repaired = 60
         driver.measures.pauses.observe(2.5, time.monotonic())

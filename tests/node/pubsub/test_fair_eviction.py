@@ -6,7 +6,12 @@ import pytest
 
 from plumtree_quic import PlumtreeConfig
 from plumtree_quic.intervals import BundleIndex
-from plumtree_quic.proto.broadcast.cache import MAX_CACHE_BYTES, CachedBundle
+from plumtree_quic.proto.broadcast.cache import (
+    ENTRY_OVERHEAD_BYTES,
+    INDEX_OVERHEAD_BYTES,
+    MAX_CACHE_BYTES,
+    CachedBundle,
+)
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.durable import Shop, kept, problems
@@ -93,7 +98,7 @@ async def test_send_window_fits_in_the_share_that_idle_identities_leave():
         publisher = net[0]
         loop = asyncio.get_running_loop()
         cache = inside.core(publisher).broadcasts._cache
-        raw = bytes(MAX_CACHE_BYTES // 1_500)
+        raw = bytes(MAX_CACHE_BYTES // 1_500 - ENTRY_OVERHEAD_BYTES - INDEX_OVERHEAD_BYTES)
         for number in range(1_500):
             entry = CachedBundle(BundleIndex(), raw, 1, 1, 1, loop.time(), None)
             cache.put(b"%d" % (number % 150), entry)

@@ -2,6 +2,7 @@
 
 import tracemalloc
 from collections import Counter, defaultdict
+from math import inf
 from random import Random
 
 import attrs
@@ -10,7 +11,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from plumtree_quic.intervals import BundleIndex
-from plumtree_quic.proto.broadcast.cache import ENTRY_OVERHEAD_BYTES, Cache, CachedBundle
+from plumtree_quic.proto.broadcast.cache import (
+    ENTRY_OVERHEAD_BYTES,
+    INDEX_OVERHEAD_BYTES,
+    Cache,
+    CachedBundle,
+)
 from plumtree_quic.wire import parse_bundle
 from tests.rigs.broadcast import bundle
 
@@ -122,7 +128,7 @@ def test_requests_cannot_hold_a_chunk_forever():
 
 def test_held_over_chunk_is_evicted_before_newer_messages():
     cache, index = cache_with_requested_chunk(
-        40.0, max_bytes=2 * (len(bundle(1).raw) + ENTRY_OVERHEAD_BYTES)
+        40.0, max_bytes=2 * (len(bundle(1).raw) + ENTRY_OVERHEAD_BYTES) + INDEX_OVERHEAD_BYTES
     )
     cache.put(BUSY, held(index, 3, at=61.0))
     cache.put(BUSY, held(index, 4, at=61.0))
@@ -138,7 +144,9 @@ class Publishers:
         self.sent = Counter()
 
     def put(self, identity, at, *, count=1, size=1_000, is_chunk=False):
-        raw = bytes(size - ENTRY_OVERHEAD_BYTES)
+        """Add a bundle for which the cache charges `size` bytes."""
+        index_bytes = 0 if self.indexes[identity].held else INDEX_OVERHEAD_BYTES
+        raw = bytes(size - ENTRY_OVERHEAD_BYTES - index_bytes)
         first = self.sent[identity] + 1
         entry = CachedBundle(self.indexes[identity], raw, first, count, 1, at, None, is_chunk)
         self.sent[identity] += count
@@ -198,11 +206,11 @@ def test_eviction_matches_a_linear_search(seed):
         publishers.cache.expire(now)
         expected = [(key, entry) for key, entry in expected if entry.received_at > now - 60]
         identity = b"%d" % rng.expovariate(0.4)
-        expected.append((identity, publishers.put(identity, now, size=rng.choice((300, 2_000)))))
+        expected.append((identity, publishers.put(identity, now, size=rng.choice((900, 4_000)))))
         while True:
             sizes = Counter()
             for key, entry in expected:
-                sizes[key] += len(entry.raw) + ENTRY_OVERHEAD_BYTES
+                sizes[key] += len(entry.raw) + entry.overhead_bytes
             if sizes.total() <= 20_000:
                 break
             largest = max(sorted(sizes), key=sizes.get)
@@ -227,3 +235,27 @@ def test_many_identities_need_no_scan_per_bundle_and_are_forgotten():
     cache.expire(60)
     assert not cache._shares
     assert len(cache._by_size.heap) < 100
+
+
+@pytest.mark.parametrize("pattern", ["one stream", "many streams", "gaps", "an epoch each"])
+@pytest.mark.parametrize("count", [1, 300])
+def test_flood_of_empty_messages_stays_within_the_byte_limit(pattern, count):
+    limit = 1 << 20
+    identities = [b"%d" % number for number in range(20 if pattern == "many streams" else 1)]
+    indexes = defaultdict(BundleIndex)
+    step = count + (pattern == "gaps")
+    tracemalloc.start()
+    try:
+        cache = Cache(60, inf, 15, limit)
+        for number in range(7_000):
+            turn, position = divmod(number, len(identities))
+            identity = identities[position]
+            index = BundleIndex() if pattern == "an epoch each" else indexes[identity]
+            raw = bytes(150 + 3 * count)
+            entry = CachedBundle(index, raw, 1_000 + turn * step, count, 1, number / 1e3, None)
+            cache.put(identity, entry)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    # Each publisher also has a queue, which is not charged.
+    assert 0.8 * limit < peak <= limit + 2_000 * len(identities)
