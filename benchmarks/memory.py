@@ -22,8 +22,8 @@ from plumtree_quic import Node, PlumtreeConfig, QuicConfig
 
 COUNTS = (10_000, 20_000)
 PAYLOAD_BYTES = 1_024
-# Nothing is evicted: the count exceeds what the 64 MiB limit allows, and the TTL outlasts a run.
-CONFIG = PlumtreeConfig.lan(message_cache_max_size=100_000, message_cache_ttl=3_600.0)
+# Nothing is evicted: the TTL outlasts a run.
+CONFIG = PlumtreeConfig.lan(message_cache_ttl=3_600.0)
 # Exactly the dependencies of an installation without extras.
 LIBRARIES = "aioquic.quic.connection, asyncio, attrs, cryptography.x509, msgpack, zstandard"
 # Wait for coverage after this many broadcasts, so that no send window fills.

@@ -125,6 +125,7 @@ def main() -> None:
         config = PlumtreeConfig.from_env(SETTINGS | os.environ)
     except ConfigError as error:
         parser.error(str(error))
+    ttl_s = config.message_cache_ttl
     turbo = config.engine != "aioquic" and find_spec("qh3") is not None
     runs: dict[Load, list[Usage]] = {}
     checkouts = [ROOT, options.baseline] if options.baseline else [ROOT]
@@ -152,7 +153,7 @@ def main() -> None:
     for load, usages in runs.items():
         is_current = load.checkout == ROOT
         formulas = (
-            estimate(load.nodes, load.rate, load.size, load.publishers, turbo)
+            estimate(load.nodes, load.rate, load.size, load.publishers, turbo, ttl_s)
             if is_current
             else None
         )

@@ -2,6 +2,7 @@
 
 import contextlib
 import gc
+import math
 import os
 import pickle
 import statistics
@@ -131,7 +132,7 @@ def cache_growth_bytes(load: Load, node: "Node") -> float:
     stats = node.stats()
     if not stats["cache_messages"]:
         return 0.0
-    most = max(config.message_cache_max_size, rate * REPAIR_WINDOW_S)
+    most = max(config.message_cache_max_size or math.inf, rate * REPAIR_WINDOW_S)
     cached = min(rate * config.message_cache_ttl, most)
     each_bytes = stats["cache_bytes"] / stats["cache_messages"]
     return max(0.0, min(cached * each_bytes, MAX_CACHE_BYTES) - stats["cache_bytes"])

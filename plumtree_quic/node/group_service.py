@@ -220,15 +220,14 @@ class GroupService:
         if keeper is not None and keeper.comparisons.readiness() and has_member_list():
             keeper.comparisons.update_readiness()
 
-    def on_bundle(self, stored: StoredBundle, delivery: Delivery) -> None:
+    def on_bundle(self, stored: StoredBundle) -> None:
         """Show the keeper a bundle that is about to be delivered."""
         discovery = self.discovery
         if not (discovery.has_published or stored.link) and stored.origin == self._state.node_id:
             discovery.on_published()
         keeper = discovery.keeper
         if keeper is not None and (keeper.directory.groups or keeper.directory.declared):
-            is_withheld = bool(delivery.rejected and delivery.rejected_in(stored))
-            keeper.holdings.on_bundle(stored, is_withheld=is_withheld)
+            keeper.holdings.on_bundle(stored)
 
     def on_members_changed(self) -> None:
         """Look for new and departed replicas."""

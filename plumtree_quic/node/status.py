@@ -404,7 +404,7 @@ class NodeStatus:
             repaired=deltas["repaired"],
             caught_up=deltas["caught_up"],
             grafts_failed=deltas["grafts_failed"],
-            max_cached=self._config.message_cache_max_size,
+            max_cached=self._config.message_cache_max_size or float("inf"),
             cached_s=cached_s,
             cache_ttl_s=self._config.message_cache_ttl,
             has_store=self._store is not None,

@@ -28,7 +28,7 @@ def workload(row):
 
 
 def assert_estimated(row, **tolerances):
-    values = estimate(*workload(row), turbo=row.get("Engine") == "turbo")
+    values = estimate(*workload(row), turbo=row.get("Engine") == "turbo", ttl=30)
     estimates = dict(zip(("Cores", "Memory", "Received", "Sent"), values, strict=True))
     for name, tolerance in tolerances.items():
         assert estimates[name] == pytest.approx(number(row[name]), rel=tolerance), (name, row)

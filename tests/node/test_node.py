@@ -404,9 +404,11 @@ async def test_lingering_link_to_a_dead_member_does_not_count_as_healthy(pki, mo
 
 @one_engine
 def test_health_reports_the_real_eviction_age_after_a_burst():
+    config = PlumtreeConfig.lan(message_cache_max_size=10_000)
+
     async def overfill():
-        async with testing.cluster(2) as (a, _):
-            await a.broadcast_many([b""] * 2 * a.config.message_cache_max_size)
+        async with testing.cluster(2, config=config) as (a, _):
+            await a.broadcast_many([b""] * 20_000)
             await asyncio.sleep(3)
             return a.health().reasons
 

@@ -153,8 +153,6 @@ class Shop:
             "PLUMTREE_HTTP_PROBES": pod.probes,
             "PLUMTREE_STATE_DIR": str(self.folder / pod.name),
             "PLUMTREE_STORAGE__ENABLED": str(pod.replica.is_stateful).lower(),
-            # The backlog would overflow the default cache, which degrades health.
-            "PLUMTREE_MESSAGE_CACHE_MAX_SIZE": "100000",
         }
 
     def log_file(self, pod):

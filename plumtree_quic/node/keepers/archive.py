@@ -60,7 +60,7 @@ class Archive:
         store = self._store
         if store is None:
             seconds = config.message_cache_ttl
-            limits = Stamp(seconds, config.message_cache_max_size, cache.MAX_CACHE_BYTES)
+            limits = Stamp(seconds, config.message_cache_max_size or inf, cache.MAX_CACHE_BYTES)
             self._overhead_bytes = cache.ENTRY_OVERHEAD_BYTES
         else:
             # These attributes are not required of a custom store.

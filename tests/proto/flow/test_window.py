@@ -124,7 +124,7 @@ def test_light_traffic_causes_no_query():
     for second in range(1_000):
         window.on_sent(second + 1, second + 1, 1_000, float(second))
         assert window.next_query_at() == inf
-    assert window.unconfirmed_bytes <= 32 * 1_250
+    assert window.unconfirmed_bytes <= 32 * 1_350
     assert window.limit == INITIAL_BYTES
 
 

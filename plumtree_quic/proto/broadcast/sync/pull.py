@@ -9,7 +9,8 @@ left before peers evict the messages. There are no pauses while a publisher wait
 Requests reach at most MAX_AHEAD_IDS beyond the highest sequence number seen; the next sync finds
 the rest. The highest seen number is a safe reference point because only a message signed by the
 publisher can raise it. Measuring from the lowest gap instead would let one permanently lost message
-stall catch-up.
+stall catch-up. If all that a peer holds is beyond that limit, only its newest message is requested,
+which raises the limit.
 
 Digest entries are only hints. A range that the peer reports as gone is not requested again on that
 link. After MAX_FAILURES consecutive failed requests, the peer is skipped with exponential backoff.
@@ -397,16 +398,20 @@ class Puller:
     def _requestable_ranges(
         self, link: _PullLink, key: StreamKey, ranges: list[Range]
     ) -> list[Range]:
-        """Return the parts of `ranges` that are unseen, still held and within MAX_AHEAD_IDS."""
+        """Return the parts of `ranges` that are unseen, still held and not too far ahead."""
         stream = self._streams.get(key)
         state = link.entries.get(key)
         max_seq = MAX_AHEAD_IDS + (0 if stream is None else stream.seen.highest)
         result: list[Range] = []
-        for first, offered_last in ranges:
+        for offered_first, offered_last in ranges:
+            first = offered_first
             last = min(offered_last, max_seq)
             link.truncated = link.truncated or last < offered_last
             if first > last:
-                break
+                if result:
+                    break
+                # Unlike the oldest message, the newest is not about to be evicted.
+                first = last = ranges[-1][1]
             unseen = [(first, last)] if stream is None else stream.seen.missing(first, last)
             if state is not None and state.gone:
                 unseen = [part for span in unseen for part in state.gone.missing(*span)]
