@@ -32,7 +32,7 @@ from plumtree_quic.wire.values import (
 )
 
 # Leaves room for the fields of later versions.
-_MAX_FIELDS = 16
+_FIELDS_LIMIT = 16
 
 
 def encode_absence(frame: Absence) -> bytes:
@@ -115,7 +115,7 @@ def _read_unread(value: object, max_items: int) -> tuple[Unread, ...]:
 
 
 def _read_row(value: object, min_fields: int) -> tuple[Any, ...]:
-    row = read_array(value, _MAX_FIELDS)
+    row = read_array(value, _FIELDS_LIMIT)
     if len(row) < min_fields:
         raise WireError("absence entry has too few fields")
     return row

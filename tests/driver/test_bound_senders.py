@@ -25,6 +25,7 @@ SUBJECT_FIELDS = {
     "SignedKeyRequest.origin", "RelayedKeyRequest.target",
     "RelayedGrant.holder",  # not trusted: the key ID authenticates a grant
     "HandedKey.origin",  # not trusted: the key ID commits to it, and it is charged nothing
+    "Absence.member",  # as for a checkpoint
     "Checkpoint.member",  # from another member, trusted only as far as a join baseline
 }  # fmt: skip
 FRAME_TYPES = {type(each) for group in (*STREAMS.values(), *DATAGRAMS.values()) for each in group}

@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import mlkem, x25519
 
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages import Frame
+from plumtree_quic.messages.absences import Absence, Backlog, SubscriberName, Unread
 from plumtree_quic.messages.broadcast import (
     Announcement,
     Behind,
@@ -326,6 +327,25 @@ STREAMS: dict[str, tuple[Frame, ...]] = {
     "checkpoint": (
         Checkpoint(KEY_B, 1_500, (DigestEntry(KEY_A, EPOCH, ((1, 40), (44, 44))),)),
         Checkpoint(KEY_B, 0, ()),
+    ),
+    "absence": (
+        Absence(
+            KEY_B,
+            EPOCH,
+            1_500,
+            is_exact=True,
+            positions=(Unread((KEY_A, EPOCH), 41, 44),),
+            backlogs=(
+                Backlog(
+                    SubscriberName(b"topics..", b"function"),
+                    is_shared=True,
+                    message_count=7,
+                    unread=(Unread((KEY_A, EPOCH), 30, 40),),
+                ),
+            ),
+            groups=(b"billing.",),
+        ),
+        Absence(KEY_B, EPOCH, 0, is_exact=False, positions=(Unread((KEY_A, EPOCH), 1, 0),)),
     ),
     "digest hashes": (
         DigestHashes(bytes(range(256)) * 8, round=1, is_joining=True),

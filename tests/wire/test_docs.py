@@ -14,6 +14,7 @@ from plumtree_quic import messages
 from plumtree_quic.net.link import CloseCode
 from plumtree_quic.security.private import key_wrap
 from plumtree_quic.wire import (
+    absences,
     bundles,
     calls,
     frames,
@@ -57,6 +58,7 @@ def test_limits_match_the_code():
              if name.isupper()}  # fmt: skip
     in_prose = ("MAX_SEQ", "MAX_EPOCH", "MAX_INCARNATION", "MAX_MILLISECONDS", "MAX_HOP")
     modules = (
+        absences,
         bundles,
         calls,
         frames,

@@ -70,6 +70,14 @@ def sync(body):
     return lambda: wire.LinkDecoder().decode(Lane.SYNC, body)
 
 
+def backlog(stream_count):
+    return bytes(8), bytes(8), False, 1, ((KEY_A, 1, 1, 1),) * stream_count
+
+
+def absence(backlogs, groups=()):
+    return sync(b"\x48" + pack(KEY_B, 1, 0, True, (), backlogs, groups))
+
+
 LIMITS = {
     # name: (limit, function that returns a decoder for an input of that size)
     "bytes of a cluster's name": (64, lambda n: control(hello("c" * n))),
@@ -132,6 +140,13 @@ LIMITS = {
             )
         ),
     ),
+    "positions in an absence": (
+        512,
+        lambda n: sync(b"\x48" + pack(KEY_B, 1, 0, True, ((KEY_A, 1, 1, 1),) * n, (), ())),
+    ),
+    "backlogs in an absence": (256, lambda n: absence((backlog(0),) * n)),
+    "streams in the backlogs of an absence": (768, lambda n: absence((backlog(1), backlog(n - 1)))),
+    "groups in an absence": (256, lambda n: absence((), (bytes(8),) * n)),
     "keys of records": (4_096, lambda n: sync(b"\x45" + KEY_A * n)),
     "records in a frame": (256, lambda n: sync(b"\x46" + pack((record(),) * n, (), ()))),
     "busy addresses": (16, lambda n: sync(b"\x46" + pack((), (), ("a",) * n))),

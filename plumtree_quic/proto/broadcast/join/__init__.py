@@ -8,6 +8,10 @@ It uses these mechanisms:
   starts earlier if the node had not confirmed that it was caught up (../sync/confirmations.py).
 - The checkpoint corrects that estimate with what the node has delivered (checkpoints.py). It cannot
   replace the estimate, because a crashed node sends none.
+- The absence is where the node stopped in each stream, and lasts an hour (absences.py). The node
+  takes what it is still owed out of its baseline, or reports it as lost (refetch.py).
+- A backlog is what one subscriber had not started. It travels in the absence or the store, and
+  only that subscriber gets it (node/pubsub/handover.py and resumption.py).
 - The bookmark is the store offset at which the subscribers stopped (node/pubsub/bookmark.py).
 - A leaving node moves the bookmark, or the start of its outage, back to any message that is
   incomplete, lacks a key or is held back (node/undelivered.py). Later messages can then repeat.
@@ -37,10 +41,9 @@ Crash     Skips what precedes the       As without a store, because   Peers supp
           lost. [2, 4]
 
 A node recovers only what its peers still retain. Without a disk store, it must also return under
-the same name within `message_cache_ttl`, or it is treated as new. A graceful restart assumes that
-the subscribers finish their backlog in time, and that a peer hears the leave. A subscriber with
-`since=` ignores the bookmark, and replays from its own start. docs/failure-modes.md lists the rare
-cases.
+the same name within an hour, or it is treated as new. A graceful restart assumes that a peer hears
+the leave. A subscriber with `since=` ignores the bookmark, and replays from its own start.
+docs/failure-modes.md lists the rare cases.
 
 A `MemoryStore` object that is reused keeps its contents, so its node starts as if from a disk.
 
@@ -57,5 +60,5 @@ The tests are in tests/node/pubsub/. The first four are in test_restart_table.py
 2. test_restarted_node_gets_what_it_missed
 3. test_message_that_arrives_during_the_shutdown_goes_to_the_next_process
 4. test_unfinished_message_survives_a_crash_only_on_disk_with_manual_ack
-5. test_checkpoints.py
+5. test_checkpoints.py, test_handover.py and test_long_restart.py
 """

@@ -1,0 +1,308 @@
+"""A graceful stop leaves each subscriber's backlog to the node's next process."""
+
+import asyncio
+import contextlib
+from collections import Counter
+
+import pytest
+
+from plumtree_quic import Delegate, MemoryStore, PlumtreeConfig, SqliteStore
+from plumtree_quic.testing import cluster
+from tests.rigs.instances import Disk
+from tests.rigs.private import virtual
+from tests.rigs.waiting import until
+
+CONFIG = PlumtreeConfig(shutdown_timeout=2, max_message_size=1 << 20)
+ORDERS = [b"%d" % number for number in range(40)]
+
+
+class Shop(Delegate):
+    """The successive processes of one service."""
+
+    def __init__(self, net, storage="none", name="shop"):
+        self.net = net
+        self.storage = storage
+        self.name = name
+        self.disk = Disk()
+        self.alarms = Counter()
+        self.indexed = []
+        self.mailed = []
+
+    def on_loss(self, loss):
+        if loss.is_final:
+            self.alarms[loss.reason] += loss.count
+
+    async def index(self, message):
+        await asyncio.sleep(0.25)
+        self.indexed.append(message.payload)
+
+    async def mail(self, message):
+        self.mailed.append(message.payload)
+
+    def create(self):
+        store = {"none": None, "memory": MemoryStore(), "disk": self.disk}[self.storage]
+        self.node = self.net.node(self.name, store=store, delegate=self)
+        return self.node
+
+    async def start(self, *functions, **options):
+        node = self.create()
+        for function in functions:
+            node.subscriber("orders", function, **options)
+        await node.start()
+
+    async def stop(self):
+        await self.node.leave()
+        await self.node.shutdown()
+
+    async def leave_backlog(self, *functions, payloads=ORDERS, **options):
+        await self.start(*functions, **options)
+        await asyncio.sleep(5)
+        await self.net[0].broadcast_many(payloads[:20], "orders")
+        for payload in payloads[20:]:
+            await self.net[0].broadcast(payload, "orders")
+            await self.net[0].broadcast(b"noise", "other")
+        await asyncio.sleep(2)
+        await self.stop()
+
+
+storages = pytest.mark.parametrize("storage", ["none", "memory", "disk"])
+
+
+@storages
+@pytest.mark.parametrize("options", [{}, {"order": "fifo"}], ids=["default", "fifo"])
+@virtual
+async def test_only_the_subscriber_with_the_backlog_gets_it(storage, options):
+    async with cluster(2, config=CONFIG) as net:
+        shop = Shop(net, storage)
+        await shop.leave_backlog(shop.index, shop.mail, **options)
+        assert 0 < len(shop.indexed) < 20
+        await net[0].broadcast(b"missed", "orders")
+        await shop.start(shop.mail, shop.index, **options)
+        await asyncio.sleep(150)
+        assert shop.indexed == shop.mailed == [*ORDERS, b"missed"]
+        assert not shop.alarms
+
+
+@storages
+@virtual
+async def test_backlog_survives_one_deploy_after_another(storage):
+    async with cluster(2, config=CONFIG) as net:
+        shop = Shop(net, storage)
+        await shop.leave_backlog(shop.index, shop.mail)
+        for uptime_s in (0.3, 0.8, 2, 60):
+            await shop.start(shop.index, shop.mail)
+            await asyncio.sleep(uptime_s)
+            await shop.stop()
+        assert shop.indexed == shop.mailed == ORDERS
+        assert not shop.alarms
+
+
+@storages
+@virtual
+async def test_backlog_includes_large_messages(storage):
+    payloads = [each * (100_000 if index % 8 == 0 else 1) for index, each in enumerate(ORDERS)]
+    async with cluster(2, config=CONFIG) as net:
+        shop = Shop(net, storage)
+        await shop.leave_backlog(shop.index, shop.mail, payloads=payloads)
+        await shop.start(shop.index, shop.mail)
+        await asyncio.sleep(30)
+        assert sorted(shop.indexed) == sorted(shop.mailed) == sorted(payloads)
+        assert not shop.alarms
+
+
+@virtual
+async def test_concurrent_subscriber_resumes_at_its_first_unstarted_message():
+    async with cluster(2, config=CONFIG) as net:
+        shop = Shop(net)
+        options = {"concurrency": 2, "key": lambda message: message.payload[-1:]}
+        await shop.leave_backlog(shop.index, **options)
+        assert len(shop.indexed) < len(ORDERS)
+        await shop.start(shop.index, **options)
+        await asyncio.sleep(30)
+        assert sorted(shop.indexed) == sorted(ORDERS)
+
+
+@storages
+@virtual
+async def test_renamed_function_inherits_the_backlog_of_unshared_topics(storage):
+    async with cluster(2, config=CONFIG) as net:
+        shop = Shop(net, storage)
+        await shop.leave_backlog(shop.index)
+        await shop.start(shop.mail)
+        await asyncio.sleep(60)
+        assert shop.indexed + shop.mailed == ORDERS
+        assert not shop.alarms
+
+
+@storages
+@virtual
+async def test_backlog_of_a_removed_subscriber_raises_an_alarm(storage):
+    async with cluster(2, config=CONFIG) as net:
+        shop = Shop(net, storage)
+        await shop.leave_backlog(shop.index, shop.mail)
+        await shop.start(shop.mail)
+        await asyncio.sleep(60)
+        assert shop.mailed == ORDERS
+        assert shop.alarms == {"messages_abandoned": len(ORDERS) - len(shop.indexed)}
+
+
+@virtual
+async def test_backlog_that_has_expired_raises_an_alarm():
+    async with cluster(2, config=CONFIG) as net:
+        shop = Shop(net)
+        await shop.leave_backlog(shop.index)
+        await asyncio.sleep(600)
+        assert not shop.alarms
+        await shop.start(shop.index)
+        await asyncio.sleep(10)
+        assert shop.alarms == {"messages_abandoned": len(ORDERS) - len(shop.indexed)}
+
+
+@pytest.mark.parametrize(("storage", "has_alarm"), [("none", True), ("disk", False)])
+@virtual
+async def test_instance_without_a_disk_raises_the_alarm_at_once(storage, has_alarm):
+    async with cluster(2, config=CONFIG) as net:
+        shop = Shop(net, storage, name="shop#1")
+        await shop.leave_backlog(shop.index)
+        expected = {"messages_abandoned": len(ORDERS) - len(shop.indexed)} if has_alarm else {}
+        assert shop.alarms == expected
+        await shop.start(shop.index)
+        await asyncio.sleep(60)
+        assert shop.indexed == ORDERS
+        assert shop.alarms == expected
+
+
+@pytest.mark.parametrize(("storage", "has_alarm"), [("none", True), ("disk", False)])
+@virtual
+async def test_own_messages_survive_only_on_disk(storage, has_alarm):
+    async with cluster(1, config=CONFIG) as net:
+        shop = Shop(net, storage)
+        await shop.start(shop.index, own=True)
+        await shop.node.broadcast_many(ORDERS, "orders")
+        await asyncio.sleep(1)
+        await shop.stop()
+        await shop.start(shop.index, own=True)
+        await asyncio.sleep(60)
+        assert (shop.indexed != ORDERS) == has_alarm
+        assert shop.alarms["messages_abandoned"] == len(ORDERS) - len(shop.indexed)
+
+
+@virtual
+async def test_last_node_to_stop_reports_the_backlogs_that_it_was_keeping():
+    async with cluster(1, config=CONFIG) as net:
+        last = Shop(net, name="last")
+        await last.start()
+        shop = Shop(net)
+        await shop.leave_backlog(shop.index)
+        await net[0].leave()
+        await net[0].shutdown()
+        await last.stop()
+        assert last.alarms == {"messages_abandoned": len(ORDERS) - len(shop.indexed)}
+
+
+@virtual
+async def test_peer_that_joined_meanwhile_knows_of_the_backlog():
+    async with cluster(1, config=CONFIG) as net:
+        shop = Shop(net)
+        await shop.leave_backlog(shop.index)
+        await net.node("new").start()
+        await asyncio.sleep(5)
+        await net[0].leave()
+        await net[0].shutdown()
+        await shop.start(shop.index)
+        await asyncio.sleep(20)
+        assert shop.alarms == {"messages_abandoned": len(ORDERS) - len(shop.indexed)}
+
+
+@virtual
+async def test_crash_of_the_next_process_does_not_repeat_a_finished_backlog():
+    async with cluster(2, config=CONFIG) as net:
+        shop = Shop(net)
+        await shop.leave_backlog(shop.index)
+        await shop.start(shop.index)
+        await asyncio.sleep(20)
+        net.crash(shop.node)
+        await shop.node.shutdown()
+        await shop.start(shop.index)
+        await asyncio.sleep(20)
+        assert shop.indexed == ORDERS
+
+
+async def read(shop, node):
+    async with node.subscribe("orders") as orders:
+        async for message in orders:
+            shop.indexed.append(message.payload)
+            await asyncio.sleep(0.25)
+
+
+@storages
+@pytest.mark.parametrize("cancel_at", ["before", "during", "after"])
+@pytest.mark.parametrize("delay_s", [0, 5])
+@virtual
+async def test_iterator_resumes_at_its_first_unread_message(storage, cancel_at, delay_s):
+    async with cluster(2, config=CONFIG) as net:
+        shop = Shop(net, storage)
+        await shop.start(shop.mail)
+        reading = asyncio.create_task(read(shop, shop.node))
+        await asyncio.sleep(5)
+        await net[0].broadcast_many(ORDERS, "orders")
+        await asyncio.sleep(2.02)
+        if cancel_at == "before":
+            reading.cancel()
+            await asyncio.wait([reading])
+        stopping = asyncio.create_task(shop.stop())
+        if cancel_at == "during":
+            await asyncio.sleep(0)
+            reading.cancel()
+        await stopping
+        reading.cancel()
+        await net[0].broadcast(b"missed", "orders")
+        await shop.start(shop.mail)
+        if delay_s:
+            await asyncio.sleep(delay_s)
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(read(shop, shop.node), 60)
+        assert shop.indexed == shop.mailed == [*ORDERS, b"missed"]
+        assert not shop.alarms
+
+
+@storages
+@virtual
+async def test_iterator_that_was_closed_leaves_no_backlog(storage):
+    async with cluster(2, config=CONFIG) as net:
+        shop = Shop(net, storage)
+        async with shop.create() as node, node.subscribe("orders") as orders:
+            await asyncio.sleep(5)
+            await net[0].broadcast_many(ORDERS, "orders")
+            await anext(orders)
+            await asyncio.sleep(2)
+        async with shop.create() as node, node.subscribe("orders") as orders:
+            await asyncio.sleep(60)
+            assert not orders.pending
+        assert not shop.alarms
+
+
+async def test_sqlite_store_keeps_the_backlog_of_a_single_node(tmp_path):
+    release = asyncio.Event()
+    handled, mailed = [], []
+
+    async def index(message):
+        handled.append(message.payload)
+        await release.wait()
+
+    async with cluster(0, config=CONFIG) as net:
+
+        def create():
+            node = net.node("shop", store=SqliteStore(tmp_path / "messages.db"))
+            node.subscriber("orders", index, own=True)
+            node.subscriber("orders", lambda message: mailed.append(message.payload), own=True)
+            return node
+
+        async with create() as node:
+            await node.broadcast_many(ORDERS, "orders")
+            await until(lambda: handled and mailed == ORDERS)
+        release.set()
+        async with create() as node:
+            await node.broadcast(b"last", "orders")
+            await until(lambda: b"last" in handled and b"last" in mailed)
+        assert handled == mailed == [*ORDERS, b"last"]
