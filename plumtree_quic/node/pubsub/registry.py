@@ -25,6 +25,7 @@ from plumtree_quic.node.pubsub.subscription import (
     AnySubscription,
     OrderedSubscription,
     Subscription,
+    count_reordered,
 )
 from plumtree_quic.observe.application import SubscriberStats
 from plumtree_quic.store.names import split_key
@@ -220,6 +221,10 @@ class SubscriptionRegistry:
         """Return whether an ordered subscription is waiting for a missing message."""
         return bool(self._ordered) and any(each.is_waiting for each in self.ordered())
 
+    def count_reordered(self) -> int:
+        """Return the number of messages that subscriptions with the default order hold back."""
+        return sum(map(count_reordered, self))
+
     def lagging(self, cutoff: float) -> tuple[tuple[str, float], ...]:
         """Return each lagging subscription's topics and its risk of losing messages (0 to 1).
 
@@ -256,6 +261,7 @@ class SubscriptionRegistry:
             catch_up = self.catch_up_for(subscription)
             function, backlog, index = callbacks.get(subscription, ("", subscription.pending, None))
             held = subscription.held if isinstance(subscription, OrderedSubscription) else 0
+            held += count_reordered(subscription)
             result.append(
                 SubscriberStats(
                     kind="callback"
@@ -281,8 +287,9 @@ class SubscriptionRegistry:
         return {
             "subscription_dropped": self._dropped + dropped,
             "subscription_overflows": self._overflows,  # subscriptions closed for falling behind
-            # For order="fifo": messages held back now, gaps reported, and late messages dropped.
-            "order_held": sum(subscription.held for subscription in ordered),
+            # Messages held back now, to keep their order.
+            "order_held": sum(each.held for each in ordered) + self.count_reordered(),
+            # For order="fifo": gaps reported, and late messages dropped.
             "order_gaps": self._gaps + sum(subscription.gaps for subscription in ordered),
             "order_late": self._late + sum(subscription.late for subscription in ordered),
         }
