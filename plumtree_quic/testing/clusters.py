@@ -297,6 +297,7 @@ class Net(_Net[Node]):
         - agree on which members are alive, and know each other's handlers;
         - have every message sent since they became ready, unless no node retains it anymore;
         - have no subscriber (`Node.subscriber`) with work left to do, also from keepers;
+        - hold back no message until they have caught up;
         - have equal copies of each shared map that has a live writer.
 
         This does not wait for history that a subscriber reads from a store, or for messages held

@@ -90,6 +90,8 @@ class SubscriptionQueue:
             topics = [options.topic] if isinstance(options.topic, str) else options.topic
             fields["topics"] = [topic for topic in topics if not isinstance(topic, Topic)]
             fields["literal_topics"] = [topic for topic in topics if isinstance(topic, Topic)]
+        if options.is_unordered:
+            fields["order"] = "unordered"
         if options.is_ordered:
             fields["order"] = "fifo"
         elif self.buffer.reports_gaps:

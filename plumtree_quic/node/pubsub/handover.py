@@ -32,7 +32,11 @@ from plumtree_quic.messages.absences import (
 from plumtree_quic.node.pubsub.catchup import PAGE_BYTES
 from plumtree_quic.node.pubsub.delivery import Delivery
 from plumtree_quic.node.pubsub.readers import Reader
-from plumtree_quic.node.pubsub.subscription import AnySubscription, buffered_messages
+from plumtree_quic.node.pubsub.subscription import (
+    AnySubscription,
+    buffered_messages,
+    reordered_messages,
+)
 from plumtree_quic.store.contract import MessageStore, Page, StreamKey
 from plumtree_quic.wire.absences import decode_saved_backlogs, encode_saved_backlogs
 from plumtree_quic.wire.values import MAX_ITEMS
@@ -99,6 +103,7 @@ class Handover:
     _replacements: dict[AnySubscription, AnySubscription] = attrs.field(factory=dict)
     # The store offset at which each subscriber closed, and the large messages that span it.
     _ends: dict[AnySubscription, tuple[int, list[Unread]]] = attrs.field(factory=dict)
+    _held: dict[AnySubscription, list[Message]] = attrs.field(factory=dict)
     _first_missed: dict[StreamKey, int] | None = None
     _subscribers: list[_Unfinished] = attrs.field(factory=list)
     _iterators: list[_Unfinished] = attrs.field(factory=list)
@@ -169,6 +174,7 @@ class Handover:
                 messages = buffered_messages(subscription) + buffered_messages(last)
             else:
                 continue
+            messages += reordered_messages(last)
             end, spanning = self._end_of(last, self._delivery.next_offset_of(last))
             if (unfinished := self._describe(reader, messages, end, spanning)).counts:
                 self._iterators.append(unfinished)
@@ -176,8 +182,14 @@ class Handover:
     # --- subscribers ------------------------------------------------------------------------------
 
     def note_end(self, subscription: AnySubscription, offset: int) -> None:
-        """Note the store offset at which a subscriber is about to close."""
-        self._ends[subscription] = self._end_of(subscription, offset)
+        """Note the store offset at which a subscriber is about to close, if it can resume.
+
+        What it holds back must not run ahead of the messages that only the next process will get.
+        """
+        reader = self._delivery.resumption.readers.get(subscription)
+        if reader is not None and reader.can_resume:
+            self._ends[subscription] = self._end_of(subscription, offset)
+            self._held[subscription] = reordered_messages(subscription, remove=True)
 
     def _end_of(self, subscription: AnySubscription, offset: int) -> tuple[int, list[Unread]]:
         incomplete = self._delivery.incomplete_for(subscription) if self._can_save else ()
@@ -191,8 +203,9 @@ class Handover:
     def take(self, subscription: AnySubscription, messages: Sequence[Message]) -> bool:
         """Take a stopped subscriber's unstarted messages. Return False if it cannot resume."""
         reader = self._delivery.resumption.readers.get(subscription)
-        if reader is None or not reader.can_resume or subscription not in self._ends:
+        if reader is None or subscription not in self._held:
             return False
+        messages = [*messages, *self._held.pop(subscription)]
         self._subscribers.append(self._describe(reader, messages, *self._ends[subscription]))
         return True
 
@@ -345,6 +358,7 @@ class Handover:
         """Count the messages that the next process will not get, or not know about."""
         resumption = self._delivery.resumption
         count = sum(map(resumption.unreported, resumption.unclaimed))
+        count += sum(map(len, self._held.values()))
         count += sum(each.counts.total() for each in (*self._subscribers, *self._iterators))
         if self._is_durable:
             count -= sum(each.backlog.message_count for each in self._saved_backlogs(0))

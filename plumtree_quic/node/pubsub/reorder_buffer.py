@@ -71,6 +71,11 @@ class ReorderBuffer:
         entries = merge(*runs, key=attrgetter("arrival"))
         return [message for entry in entries for message in entry.messages]
 
+    def messages(self) -> list[Message]:
+        """Return the held messages, in no particular order, without removing them."""
+        entries = (entry for heap in self.origins.values() for entry in heap)
+        return [message for entry in entries for message in entry.messages]
+
     def offsets(self) -> set[int]:
         """Return the store offsets of the held messages."""
         entries = (entry for heap in self.origins.values() for entry in heap)

@@ -117,17 +117,21 @@ class Reordering:
     _is_check_due: bool = False
     _is_closed: bool = False
 
-    def add(self, subscription: Subscription, options: SubscribeOptions) -> None:
-        """Keep the order for a new subscription, before anything is delivered to it."""
+    def add(
+        self, subscription: Subscription, options: SubscribeOptions, *, is_replayed: bool
+    ) -> None:
+        """Keep the order for a new subscription, before anything is delivered to it.
+
+        `is_replayed` is whether the caller passes it the node's earlier deliveries next.
+        """
         max_messages = options.buffer
         if options.when_full in ("wait", "drop_oldest"):
             max_messages = max(max_messages, MIN_HELD_MESSAGES)
         keep_order(subscription, ReorderBuffer(max_messages, options.buffer_bytes))
         resumes = options.name or (options.reads_from_store and options.since_ms is None)
-        if self.is_on or resumes or options.is_client:
+        if self.is_on or resumes or is_replayed:
             hold_back_if(subscription, self._must_hold)
-            if options.is_client:
-                # Its caller may now pass it the messages that arrived before it reconnected.
+            if is_replayed:
                 self._replaying.add(subscription)
                 self._holding[subscription] = time.monotonic()
             self._check_soon()

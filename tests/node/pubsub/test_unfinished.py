@@ -269,7 +269,7 @@ async def test_bookmark_keeps_the_place_of_the_subscriber_that_is_furthest_behin
             node.subscriber("orders", slow)
             node.subscriber("orders", quick)
             subscriber, _ = node._lifecycle.subscribers._subscribers
-            subscriber.options = attrs.evolve(subscriber.options, buffer=4)
+            subscriber.options = attrs.evolve(subscriber.options, buffer=4, is_unordered=True)
             async with node:
                 await asyncio.sleep((2.0, 2.0, 60.0)[run])
                 if run == 0:
