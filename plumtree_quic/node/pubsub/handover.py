@@ -249,15 +249,17 @@ class Handover:
 
     def send(self, held_from: Mapping[StreamKey, int], *, has_never_run: bool) -> None:
         """Tell the neighbors where this node stops. `held_from` is as in `make_checkpoint`."""
+        if self._is_durable:
+            return  # the store knows better
         streams = self._delivery.streams
-        if self._first_missed is None or self._is_durable:
+        if self._first_missed is None:
             self.note_position()
         assert self._first_missed is not None
         first_missed = streams.first_after_baseline() if has_never_run else self._first_missed
         for stream, seq in held_from.items():
             first_missed[stream] = min(seq, first_missed.get(stream, seq))
         self.take_iterators()
-        backlogs = [] if self._is_durable else self._fetchable_backlogs()
+        backlogs = self._fetchable_backlogs()
         if streams.send_absence(first_missed, backlogs):
             self._sent_count = sum(each.message_count for each in backlogs)
 

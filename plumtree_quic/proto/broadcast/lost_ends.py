@@ -137,6 +137,10 @@ class LostEnds:
         ends = ((key, end) for key, end in self._ends.items() if end.announced_at <= announced_by)
         return {key: end.last for key, end in ends if self._first_unseen(key) <= end.last}
 
+    def counted(self) -> dict[StreamKey, int]:
+        """Return the last message of each end that has been counted."""
+        return dict(sorted((key, last) for key, _, last in self._counted))
+
     def settle(self, key: StreamKey) -> None:
         """Count whatever is missing of a stream's announced end, and stop tracking it."""
         end = self._ends.pop(key, None)

@@ -75,7 +75,14 @@ async def test_shutdown_reports_each_unfinished_message_once(function, options, 
         store = MemoryStore() if has_store else None
         async with worker(net, function, store=store, retries=100, **options) as (_, losses):
             assert losses == {}
-        assert losses == {"messages_abandoned": 3}
+        started_count = options.get("concurrency", 1)
+        assert losses == {"messages_abandoned": started_count}
+        handled = []
+        node = net.node("worker", store=store)
+        node.subscriber("orders", lambda message: handled.append(message.payload))
+        async with node:
+            await asyncio.sleep(5.0)
+        assert handled == PAYLOADS[started_count:]
 
 
 @pytest.mark.parametrize("has_left", [True, False])
@@ -229,7 +236,8 @@ async def test_message_is_reported_when_all_tasks_are_canceled(function, concurr
                 task.cancel()
             await asyncio.sleep(3.0)
             assert losses == {"messages_abandoned": concurrency}
-        assert losses == {"messages_abandoned": 3}
+        # A restarted task has begun the second message, and the third goes to the next process.
+        assert losses == {"messages_abandoned": max(2, concurrency)}
 
 
 async def test_failure_in_a_thread_is_reported_after_its_task_was_canceled():
@@ -269,7 +277,7 @@ async def test_bookmark_keeps_the_place_of_the_subscriber_that_is_furthest_behin
             node.subscriber("orders", slow)
             node.subscriber("orders", quick)
             subscriber, _ = node._lifecycle.subscribers._subscribers
-            subscriber.options = attrs.evolve(subscriber.options, buffer=4, is_unordered=True)
+            subscriber.options = attrs.evolve(subscriber.options, buffer=4)
             async with node:
                 await asyncio.sleep((2.0, 2.0, 60.0)[run])
                 if run == 0:
