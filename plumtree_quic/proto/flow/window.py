@@ -9,6 +9,8 @@ unknown.
 A publisher that has not had to wait earns an overdraft: it may exceed the limit by a few seconds of
 its confirmed traffic. That lasts until a troubled member recovers or is suspected. A publisher that
 uses it up must pay it back, so that a member that stays slow does not stay that far behind.
+
+A second limit counts the messages in flight (message_limit.py).
 """
 
 from collections import deque
@@ -16,6 +18,7 @@ from math import inf
 
 from plumtree_quic import structs
 from plumtree_quic.proto.broadcast.cache import ENTRY_OVERHEAD_BYTES
+from plumtree_quic.proto.flow.message_limit import MessageLimit, buffer_load
 
 # The initial window is what a new QUIC connection can carry in one second if it sends one initial
 # congestion window per RTT (RFC 9002, section 7.2). That is 256 KiB at 100 ms, and more on faster
@@ -40,6 +43,8 @@ MAX_ROUND_TRIP_S = 1.0
 # the member is left behind after half the cache TTL. For that reason, the TTL caps it too.
 OVERDRAFT_PROBE_INTERVALS = 3
 MAX_OVERDRAFT_TTL_FRACTION = 1 / 12
+# A subscriber that reads thousands of empty messages a second must not count as stalled.
+MIN_MESSAGE_BYTES = 64
 # Maximum messages per query: 20 s at the highest measured publish rate.
 MAX_FLOW_QUERY_MESSAGES = 1 << 20
 
@@ -59,6 +64,8 @@ class _SentBundle:
     last: int
     size: int
     sent_at: float
+    body_bytes: int
+    load: float
 
 
 class SendWindow:
@@ -68,6 +75,7 @@ class SendWindow:
         limit: maximum bytes in flight, apart from the overdraft.
         overdraft: the bytes by which `limit` may be exceeded.
         rate: recent confirmed throughput in bytes per second; 0 until the first confirmation.
+        payload_rate: the same before compression, with MIN_MESSAGE_BYTES or more per message.
         needs_start: true until `start` is called, which must precede the first bundle.
     """
 
@@ -88,6 +96,8 @@ class SendWindow:
         self.limit = INITIAL_BYTES
         self.overdraft = 0
         self.rate = 0.0
+        self.payload_rate = 0.0
+        self.messages = MessageLimit()
 
     def start(self, round_trip_s: float) -> None:
         """Size the initial window from the highest neighbor RTT (0 if unknown)."""
@@ -96,22 +106,38 @@ class SendWindow:
             initial = int(INITIAL_BYTES_PER_RTT / round_trip_s * WINDOW_S)
             self.limit = min(max(initial, INITIAL_BYTES), MAX_INITIAL_BYTES)
 
-    def on_sent(self, first: int, last: int, size: int, now: float) -> None:
-        """Record a pushed bundle of `size` bytes. Sequence numbers must increase."""
+    def on_sent(self, first: int, last: int, size: int, now: float, body_bytes: int = 0) -> None:
+        """Record a pushed bundle of `size` bytes, which has `body_bytes` before compression.
+
+        Sequence numbers must increase.
+        """
         while self._sent and self._sent[0].sent_at < now - self._cache_ttl_s:
             # This bundle is older than the cache TTL and still unconfirmed. Stop tracking it.
-            self.unconfirmed_bytes -= self._sent.popleft().size
+            expired = self._sent.popleft()
+            self.unconfirmed_bytes -= expired.size
+            self.messages.in_flight -= expired.load
         if now - self._confirmed_at > 2 * self._overdraft_s:
             # An old confirmation says nothing about what the paths carry now.
             self.overdraft = 0
         size += ENTRY_OVERHEAD_BYTES
-        self._sent.append(_SentBundle(first, last, size, now))
+        load = buffer_load(last - first + 1, body_bytes)
+        self._sent.append(_SentBundle(first, last, size, now, body_bytes, load))
         self.unconfirmed_bytes += size
-        self.was_full = self.was_full or self.unconfirmed_bytes >= self.limit + self.overdraft
+        messages = self.messages
+        messages.in_flight += load
+        # Hot path: inlines `is_writable`.
+        if (
+            self.unconfirmed_bytes >= self.limit + self.overdraft
+            or messages.in_flight >= messages.limit
+        ):
+            self.was_full = True
 
     def is_writable(self, queued_bytes: int = 0) -> bool:
         """Return whether the window is open, counting `queued_bytes` not yet pushed."""
-        return self.unconfirmed_bytes + queued_bytes < self.limit + self.overdraft
+        return (
+            self.unconfirmed_bytes + queued_bytes < self.limit + self.overdraft
+            and self.messages.in_flight < self.messages.limit
+        )
 
     def next_query_at(self) -> float:
         """Return when to query the oldest bundles: -inf means immediately, and inf means never.
@@ -120,7 +146,8 @@ class SendWindow:
         """
         if not self._sent:
             return inf
-        if 2 * self.unconfirmed_bytes >= self.limit:
+        messages = self.messages
+        if 2 * self.unconfirmed_bytes >= self.limit or 2 * messages.in_flight >= messages.limit:
             return -inf
         is_light = self.unconfirmed_bytes < MIN_QUERY_BYTES
         return inf if is_light else self._sent[0].sent_at + WINDOW_S
@@ -143,16 +170,20 @@ class SendWindow:
         oldest = newest = self._sent[0]
         # After a shrink, the bytes in flight can exceed the limit.
         half_window_bytes = max(self.limit, self.unconfirmed_bytes) / 2
+        half_window_load = max(self.messages.limit, self.messages.in_flight) / 2
         size = 0
+        load = 0.0
         for bundle in self._sent:
             # A jump in sequence numbers means that the other lane sent the bundles in between.
             is_contiguous = (
                 bundle.first == newest.last + 1 and bundle.last < oldest.first + max_messages
             )
-            if bundle is not oldest and (not is_contiguous or size >= half_window_bytes):
+            is_half = size >= half_window_bytes or load >= half_window_load
+            if bundle is not oldest and (not is_contiguous or is_half):
                 break
             newest = bundle
             size += bundle.size
+            load += bundle.load
         return SentRange(oldest.first, newest.last, newest.sent_at)
 
     def confirm(self, last: int, queried_at: float, now: float, round_trip_s: float = 0.0) -> None:
@@ -162,15 +193,23 @@ class SendWindow:
         """
         oldest_at = newest_at = now
         size = 0
+        body_bytes = 0
+        load = 0.0
         while self._sent and self._sent[0].last <= last:
             bundle = self._sent.popleft()
             oldest_at = min(oldest_at, bundle.sent_at)
             newest_at = bundle.sent_at
             size += bundle.size
+            body_bytes += max(
+                bundle.body_bytes, MIN_MESSAGE_BYTES * (bundle.last - bundle.first + 1)
+            )
+            load += bundle.load
         self.unconfirmed_bytes -= size
+        self.messages.in_flight -= load
         elapsed_s = max(now - max(self._confirmed_at, oldest_at), 0.001)
         self._confirmed_at = now
         self.rate = (self.rate + size / elapsed_s) / 2 if self.rate else size / elapsed_s
+        self.payload_rate = self.rate * max(1.0, body_bytes / max(size, 1))
         # A query confirms half of the window, so a whole window takes two round trips.
         window_s = WINDOW_S + 2 * min(round_trip_s, MAX_ROUND_TRIP_S)
         target = int(self.rate * window_s)
@@ -181,7 +220,10 @@ class SendWindow:
             # understates the members' capacity, so keep at least the initial size.
             minimum = MIN_WINDOW_BYTES if self.was_full else INITIAL_BYTES
             self.limit = min(self.limit, max(target, minimum))
+            if self.was_full:
+                self.messages.shrink()
         else:
+            self.messages.grow(load)
             minimum = 0 if self.was_full else INITIAL_BYTES
             # Confirmations come in quick succession after a catch-up, which overstates the rate.
             # So a window that is less than a quarter used does not grow.
@@ -212,6 +254,8 @@ class SendWindow:
             # Keep only WINDOW_S of the recent traffic, because the overdraft is added to it.
             limit = min(limit, int(self.overdraft / self._overdraft_s * WINDOW_S))
         self.limit = max(min(self.limit, INITIAL_BYTES), limit)
+        if self.was_full:
+            self.messages.shrink()
         self.was_full = self.was_full or not self.is_writable()
 
     def set_cache_shares(self, shares: int) -> None:

@@ -4,6 +4,7 @@ from math import inf
 
 import pytest
 
+from plumtree_quic.proto.flow.message_limit import INITIAL_LOAD, MAX_LOAD
 from plumtree_quic.proto.flow.window import (
     ENTRY_OVERHEAD_BYTES,
     INITIAL_BYTES,
@@ -33,6 +34,24 @@ def saturate(window, bytes_per_s, seconds):
         run, queried_at = window.oldest_range(1 << 20), now
         now += (run.last - run.first + 1) * 10_000 / bytes_per_s
         window.confirm(run.last, queried_at, now)
+
+
+@pytest.mark.parametrize(("count", "body_bytes"), [(1_024, 0), (1, 1_023 << 10)])
+@pytest.mark.parametrize(
+    ("share", "limit"), [(1, MAX_LOAD), (0.5, MAX_LOAD / 2), (0, INITIAL_LOAD)]
+)
+def test_small_or_compressed_messages_in_flight_fit_in_a_buffer(count, body_bytes, share, limit):
+    window = SendWindow(30.0, 1.0)
+    window.messages.set_share(share)
+    seq = 1
+    loads = []
+    for step in range(20):
+        while window.is_writable():
+            window.on_sent(seq, seq + count - 1, 100, step / 20, body_bytes)
+            seq += count
+        loads.append(window.messages.in_flight)
+        window.confirm(window.oldest_range(1 << 20).last, step / 20, (step + 1) / 20)
+    assert (loads[0], max(loads)) == (INITIAL_LOAD, limit)
 
 
 def test_window_starts_small_and_grows_only_with_confirmations():
