@@ -37,7 +37,7 @@ from plumtree_quic.observe.publish_stall import PublishStall
 from plumtree_quic.observe.readiness import IsolationTracker, evaluate_readiness
 from plumtree_quic.observe.rejected_signers import RejectedSigners
 from plumtree_quic.observe.replacements import Replacements
-from plumtree_quic.observe.slow_member import SlowMemberDetector
+from plumtree_quic.observe.slow_member import Persistent, SlowMemberDetector
 from plumtree_quic.observe.windows import WINDOW_S, CounterWindow, RecentNodes
 from plumtree_quic.proto.broadcast.plumtree import REPAIR_WINDOW_S
 from plumtree_quic.proto.effects import (
@@ -108,6 +108,8 @@ class NodeStatus:
     _newcomers: RecentNodes = attrs.field(factory=lambda: RecentNodes(CONNECT_GRACE_S))
     _catch_up: CatchUpMonitor = attrs.field(factory=CatchUpMonitor)
     _slow: SlowMemberDetector = attrs.field(factory=SlowMemberDetector)
+    _late: Persistent[NodeId] = attrs.field(factory=Persistent)
+    _late_members: tuple[NodeId, ...] = ()
     _links_up: int = 0
     _started_at: float = attrs.field(init=False)
     # Publishers that stopped waiting for this node, because it was too slow.
@@ -194,6 +196,9 @@ class NodeStatus:
         self.access.update(now)
         is_held = self._stall.is_held_by_peers
         self._slow.sample(self._driver_status.only_member_behind() if is_held else None)
+        late_members = self._driver.backlog_gate.late_members() if is_held else []
+        self._late_members = self._late.sample(late_members)
+        self._delivery.backpressure.sample()
         if self._rejected_signers:
             trees = self._driver_status.trees()
             self._rejected_signers.expire({origin: tree.received_at for origin, tree in trees}, now)
@@ -394,6 +399,8 @@ class NodeStatus:
             stalled_s=self._stall.seconds(now),
             bottleneck=self._stall.cause,
             slow_member=slow_member if slow_member and self._is_live(slow_member) else None,
+            late_members=tuple(filter(self._is_live, self._late_members)),
+            slow_readers=self._delivery.backpressure.slow_readers,
             is_joining=self.has_join_started and not self.has_join_finished,
             has_joined=self.has_join_finished,
             isolated_s=self._isolation.update(driver.links, now),

@@ -1,6 +1,9 @@
-"""Detects a member that keeps holding this node's broadcasts back while the others keep up."""
+"""Detects the members and subscribers that keep holding broadcasts back."""
 
 from collections import Counter, deque
+from collections.abc import Collection
+from itertools import chain
+from typing import Generic, TypeVar
 
 import attrs
 
@@ -13,6 +16,21 @@ MIN_SAMPLES = 10
 # Equally fast members take turns at being last, so it needs this many times the samples of any
 # other.
 MIN_LEAD = 4
+
+_Name = TypeVar("_Name", bound=str)
+
+
+@attrs.define(eq=False, repr=False)
+class Persistent(Generic[_Name]):
+    """Finds the names that recur in MIN_SAMPLES of the last SAMPLE_COUNT samples."""
+
+    _samples: deque[Collection[_Name]] = attrs.field(factory=lambda: deque(maxlen=SAMPLE_COUNT))
+
+    def sample(self, names: Collection[_Name]) -> tuple[_Name, ...]:
+        """Record a sample, and return the recurring names. Call once a second."""
+        self._samples.append(names)
+        counts = Counter(chain.from_iterable(self._samples))
+        return tuple(sorted(name for name, count in counts.items() if count >= MIN_SAMPLES))
 
 
 @attrs.define(eq=False, repr=False)

@@ -5,6 +5,7 @@ These are requested in pages. A page is about PAGE_BYTES of messages, or a few c
 message. Enough pages are kept in flight per link to hide the round trip, and at least two. Links
 and streams take turns. Pages are paced by their measured processing cost, and by the time that is
 left before peers evict the messages. There are no pauses while a publisher waits for the messages.
+Requests stop altogether while a subscriber has too little room for more.
 
 Requests reach at most MAX_AHEAD_IDS beyond the highest sequence number seen; the next sync finds
 the rest. The highest seen number is a safe reference point because only a message signed by the
@@ -18,7 +19,7 @@ If the peer still serves other streams, only the failing stream is skipped. A ma
 peer, or one that has lost its messages, thus costs only an occasional request.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from math import inf
 
 import attrs
@@ -77,6 +78,11 @@ DEADLINE_SHARE = 0.5
 # Cap on each pause, because catching up on 100,000 individually signed messages is already slow: it
 # takes half a minute.
 MAX_PAUSE_S = 0.1
+# No pages are requested while a working subscriber's buffer is this full. The second ratio applies
+# once peers may evict the messages, or their publisher waits for them.
+PAUSE_FILL = 0.5
+URGENT_PAUSE_FILL = 0.8
+FILL_POLL_INTERVAL_S = 0.05
 # Processing time is averaged over about this many pages.
 COST_AVERAGE_PAGES = 8
 # After MAX_FAILURES failed requests, back off for BACKOFF_S, doubling with each further failure.
@@ -246,6 +252,7 @@ class Puller:
 
     Attributes:
         pull_at: when to call `next_requests` again for each pending peer; inf if not needed.
+        backlog_fill: returns the highest fill ratio of a working subscriber's buffer.
     """
 
     _local_key: StreamKey
@@ -257,6 +264,7 @@ class Puller:
     _links: dict[NodeId, _PullLink] = attrs.field(factory=dict, init=False)
     pacer: PullPacer = attrs.field(factory=PullPacer, init=False)
     pull_at: float = attrs.field(default=inf, init=False)
+    backlog_fill: Callable[[], float] = attrs.field(default=lambda: 0.0, init=False)
 
     def link_up(self, peer: NodeId) -> None:
         """Create the pull state for a new link."""
@@ -324,6 +332,13 @@ class Puller:
         """Whether a peer offers more than its backlog lists."""
         return any(link.truncated for link in self._links.values())
 
+    def is_paused(self, now: float) -> bool:
+        """Return whether there are ranges to request, but a subscriber must first make room."""
+        if not any(link.backlog for link in self._links.values()):
+            return False
+        is_urgent = now >= self.pacer.finish_by or self.pacer.is_awaited
+        return self.backlog_fill() >= (URGENT_PAUSE_FILL if is_urgent else PAUSE_FILL)
+
     def next_requests(self, peer: NodeId, rtt_s: float, now: float) -> list[PullRequest]:
         """Remove and return the next ranges to request from `peer`.
 
@@ -334,6 +349,9 @@ class Puller:
         pacer = self.pacer
         if now < pacer.resume_at:
             self._wake_at(pacer.resume_at, now)
+            return []
+        if self.is_paused(now):
+            self._wake_at(now + FILL_POLL_INTERVAL_S, now)
             return []
         link = self._links[peer]
         link.min_rtt_s = min(link.min_rtt_s, rtt_s or inf)
