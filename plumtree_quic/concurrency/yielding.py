@@ -32,6 +32,12 @@ _reads: WeakKeyDictionary[asyncio.Task[object], WeakKeyDictionary[_Buffer, float
 _reads = WeakKeyDictionary()
 
 
+def is_read_by_current_task(buffer: _Buffer) -> bool:
+    """Return whether the current task has read `buffer`."""
+    task = asyncio.current_task()
+    return task is not None and buffer in _reads.get(task, ())
+
+
 def _make_room(now: float) -> bool:
     """Make room for a burst in each buffer that the current task reads, or return False.
 

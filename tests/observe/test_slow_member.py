@@ -35,5 +35,6 @@ def test_concurrent_waits_count_once_and_include_the_current_one():
         "broadcast_wait_store_ms": 500,
         "broadcast_wait_members_ms": 0,
         "broadcast_wait_links_ms": 3_000,
+        "broadcast_wait_subscribers_ms": 0,
     }
     assert not stall.is_held_by_peers

@@ -33,6 +33,7 @@ from plumtree_quic.errors import (
     TimedOut,
 )
 from plumtree_quic.messages.keys import Provenance
+from plumtree_quic.node.pubsub.backpressure import SubscriberBackpressure
 from plumtree_quic.node.pubsub.join_buffer import JoinBuffer
 from plumtree_quic.node.pubsub.provenance import ProvenanceLog, check_dead_letter
 from plumtree_quic.node.pubsub.receipt import Receipt, make_receipt
@@ -86,11 +87,15 @@ class Broadcaster:
     _thread_id: int = 0
     publisher: Publisher = attrs.field(init=False)
     _provenance: ProvenanceLog = attrs.field(init=False)
+    _backpressure: SubscriberBackpressure = attrs.field(init=False)
 
-    def start(self, publisher: Publisher, provenance: ProvenanceLog) -> None:
+    def start(
+        self, publisher: Publisher, provenance: ProvenanceLog, backpressure: SubscriberBackpressure
+    ) -> None:
         """Connect to a started driver."""
         self.publisher = publisher
         self._provenance = provenance
+        self._backpressure = backpressure
 
     def append(self, payload: bytes, topic: str) -> Receipt | None:
         """Add a message to a partly filled bundle, or return None if it needs `broadcast`.
@@ -111,6 +116,7 @@ class Broadcaster:
             # Replaces `check_loop`, which can make a system call.
             or get_ident() != self._thread_id
             or not (state.loop and state.loop.is_running())
+            or (self._backpressure.backlogs and self._backpressure.must_wait(topic))
         ):
             return None
         driver = state.driver()
@@ -267,6 +273,12 @@ class Broadcaster:
         last_seq = 0
         last_small_seq = 0
         while index < len(payloads):
+            if self._backpressure.backlogs and self._backpressure.must_wait(topic):
+                progress = _describe_progress(index, len(payloads)) or "; nothing was sent"
+                error_text = f"a subscriber of this node stayed too far behind{progress}"
+                room = self._backpressure.wait_for_room(topic)
+                await self._wait_with_deadline(room, deadline, error_text, "subscribers")
+                self._state.driver_for_broadcast(ignores_drain)
             size = len(payloads[index])
             if size > wire.MAX_SEALED_PAYLOAD_BYTES and _needs_chunks(driver, size, topic):
                 progress = _describe_progress(index, len(payloads))
@@ -376,8 +388,9 @@ class Broadcaster:
         remaining_s = None if deadline == math.inf else deadline - now
         self.stall.start_wait(cause or self.publisher.bottleneck(), now)
         try:
-            async with asyncio.timeout(remaining_s):
-                return await awaitable
+            with self._backpressure.caller_waiting():
+                async with asyncio.timeout(remaining_s):
+                    return await awaitable
         except TimeoutError:
             raise TimedOut(error_text)
         finally:
