@@ -8,6 +8,7 @@ from typing import Literal, cast
 
 from plumtree_quic.concurrency.threads import in_thread, wait_shielded
 from plumtree_quic.config import PlumtreeConfig, StorageConfig
+from plumtree_quic.errors import ConfigError
 from plumtree_quic.instance_dirs import STORE_FILE
 from plumtree_quic.store.contract import Decode, MessageStore, Recovered
 
@@ -20,6 +21,11 @@ CANCEL_TIMEOUT_S = 5.0
 
 def make_store(config: StorageConfig, state_dir: Path | None) -> MessageStore:
     """Create the configured store: SQLite if there is a state directory, otherwise in-memory."""
+    if config.in_memory and state_dir is not None:
+        raise ConfigError(
+            f"storage.in_memory cannot be combined with a state directory ({state_dir}), whose "
+            "store may hold unfinished work; remove one of the two settings"
+        )
     if state_dir is None:
         from plumtree_quic.store.memory import MemoryStore
 
@@ -37,6 +43,16 @@ def make_store(config: StorageConfig, state_dir: Path | None) -> MessageStore:
         bytes_max=config.max_bytes,
         synchronous=cast(Literal["full", "normal"], config.synchronous),
     )
+
+
+def check_manual_ack(config: StorageConfig, *, has_given_store: bool, has_state_dir: bool) -> None:
+    """Raise ConfigError if the node's store is in memory although nobody asked for that."""
+    if config.enabled and not (has_given_store or has_state_dir or config.in_memory):
+        raise ConfigError(
+            'ack="manual" requires a store on disk, but this node has no state directory, so a '
+            "restart would lose its unacknowledged messages; set state_dir (PLUMTREE_STATE_DIR), "
+            "or accept that loss with storage.in_memory (PLUMTREE_STORAGE__IN_MEMORY=true)"
+        )
 
 
 def max_message_age_s(config: PlumtreeConfig, store: MessageStore | None) -> float:

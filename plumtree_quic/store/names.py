@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable
 
 from plumtree_quic.errors import StoreError
-from plumtree_quic.store.contract import MessageStore, check_reader
+from plumtree_quic.store.contract import BOOKMARK_NAME, MessageStore, check_reader
 
 MAX_GUEST_USERS = 64
 """Maximum guests in one store. The owner and each guest may have READERS_MAX subscriptions."""
@@ -26,6 +26,8 @@ def subscription_key(store: MessageStore, name: str, uid: int | None) -> str:
     """
     if _SEPARATOR in name:
         check_reader(name, 0)  # raises, because NUL is a control character
+    if name == BOOKMARK_NAME:
+        raise StoreError(f"the durable subscription name {name!r} is reserved; use another one")
     if uid is None:
         return name
     if not getattr(store, "isolates_users", False):
@@ -46,7 +48,7 @@ def split_key(key: str) -> tuple[int | None, str]:
 def check_new_key(key: str, existing: Iterable[str]) -> None:
     """Raise StoreError if the name in `key` is invalid, or adding `key` would exceed a limit."""
     uid, name = split_key(key)
-    count_by_uid = Counter(split_key(existing_key)[0] for existing_key in existing)
+    count_by_uid = Counter(split_key(each)[0] for each in existing if each != BOOKMARK_NAME)
     check_reader(name, count_by_uid[uid])
     guest_uids = count_by_uid.keys() - {None}
     if uid is not None and uid not in guest_uids and len(guest_uids) >= MAX_GUEST_USERS:

@@ -12,6 +12,8 @@ from plumtree_quic.store.contract import Page, StreamKey
 
 __all__ = ["OutboxContents", "OutboxRow", "OutboxStore"]
 
+DEFAULT_OUTBOX_MESSAGES = 100_000
+
 
 class OutboxRow(NamedTuple):
     """Describes a bundle in an outbox.
@@ -65,10 +67,11 @@ class OutboxStore(Protocol):
     logged, counted in `store_corrupt`, and treated as absent.
 
     Attributes:
-        messages_max, bytes_max: the store's limits. The outbox has a budget of the same size.
+        messages_max, bytes_max: the store's limits. The outbox has a budget of the same size,
+            but see `outbox_max_messages`.
     """
 
-    messages_max: int
+    messages_max: int | None
     bytes_max: int
 
     def recover_outbox(self) -> OutboxContents:
@@ -93,3 +96,8 @@ class OutboxStore(Protocol):
 
     def forget_outbox_value(self, name: str) -> int:
         """Delete a value."""
+
+
+def outbox_max_messages(messages_max: int | None) -> int:
+    """Return an outbox's limit. It needs one even if its store has none: each job takes memory."""
+    return DEFAULT_OUTBOX_MESSAGES if messages_max is None else messages_max

@@ -19,6 +19,7 @@ import pytest
 from plumtree_quic import ConfigError, HealthStatus, PlumtreeConfig, StoreError, TimedOut
 from plumtree_quic.node import status
 from plumtree_quic.store import sqlite
+from plumtree_quic.store.interest import Interest
 from plumtree_quic.store.sqlite import SqliteStore
 from tests.rigs import nodes
 from tests.rigs.broadcast import node as node_id
@@ -126,6 +127,19 @@ def queued_acknowledgments_count(volume):
         driven.settle()
         assert driven.store.stats()["store_evicted"] >= count
         assert driven.store.stats()["store_unacked_evicted"] == 3
+
+
+@scenario
+def overdue_messages_give_way_only_to_a_write_that_does_not_fit(volume):
+    with opened(sqlite_store(volume, **LIMITS)) as driven:
+        driven.store.reader("r")
+        driven.store.set_interest("r", Interest(("**",)))
+        count = fill(driven)
+        driven.store.expire(LATER_MS)
+        driven.settle()
+        stats = driven.store.stats()
+        assert 0 < stats["store_unacked_evicted"] < count / 2
+        assert stats["store_overdue_messages"] > count / 2
 
 
 @scenario

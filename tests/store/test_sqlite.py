@@ -369,7 +369,7 @@ def test_commit_that_drops_a_corrupt_row_reports_correct_sizes(tmp_path):
         closing(DiskSpace(db, path, lock.fileno())) as space,
     ):
         limits = sqlite_writer.Limits(1_000.0, 10, 1 << 20)
-        writer = sqlite_writer.SqliteWriter(db, path, limits, space)
+        writer = sqlite_writer.SqliteWriter(db, path, limits, space, parse_bundle)
         # The writer thread batches queued calls, so share the transaction with another call.
         outcome = writer.apply([lambda w: w.drop_corrupt(2), lambda w: w.mark_seen(O1, 4, 4)], 1)
         assert (outcome.corrupt, outcome.sizes.bundles, outcome.sizes.messages) == (1, 2, 2)

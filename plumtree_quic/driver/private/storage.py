@@ -1,7 +1,11 @@
 """Connects the keys of private topics to a node's store, which may not support them."""
 
+from functools import partial
+
+from plumtree_quic.messages.keys import KeyRef
 from plumtree_quic.security.private.keyring import Keyring
 from plumtree_quic.store.contract import KeyStore, MessageStore, Recovered
+from plumtree_quic.store.overdue import OverdueStore, with_overdue
 
 
 def private_topics_error(store: MessageStore | None, *, signs: bool) -> str:
@@ -20,5 +24,13 @@ def private_topics_error(store: MessageStore | None, *, signs: bool) -> str:
 def open_keyring(store: object, recovered: Recovered, max_age_s: float) -> Keyring:
     """Return a keyring that saves its keys in `store`, if that is possible."""
     if isinstance(store, KeyStore):
-        return Keyring(max_age_s, recovered.keys, store.put_key, store.forget_key)
+        overdue_keys = partial(_overdue_keys, with_overdue(store))
+        return Keyring(max_age_s, recovered.keys, store.put_key, store.forget_key, overdue_keys)
     return Keyring(max_age_s, (), lambda _: None, lambda _: None)
+
+
+def _overdue_keys(store: OverdueStore | None) -> set[KeyRef] | None:
+    if store is None:
+        return None
+    keys = store.kept.sweep()
+    return keys if store.interests else None

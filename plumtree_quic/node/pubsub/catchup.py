@@ -5,6 +5,9 @@ stored in bundles. A bundle's `at` is its first offset, and `next_at` is one pas
 `history` flag means that it was published before this node joined. A durable subscription has a
 name, under which the store records its acknowledgments.
 
+Only durable subscriptions read overdue bundles (see store/overdue.py). The offsets between those
+are missing, which is a loss only if the store says so.
+
 A private message whose key is missing is passed over, and read again when the key arrives. An
 ordered subscription holds back its origin's later messages until then, or reports a gap.
 """
@@ -24,13 +27,20 @@ from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.keys import KeyRef
 from plumtree_quic.messages.signed import Range
-from plumtree_quic.node.pubsub.chunks import ChunkBuffer, DropReason, MayComplete, PredatesJoin
+from plumtree_quic.node.pubsub.chunks import (
+    ChunkBuffer,
+    DropReason,
+    MayComplete,
+    PredatesJoin,
+    SkippedMessage,
+)
 from plumtree_quic.node.pubsub.encryption import Decrypter
 from plumtree_quic.node.pubsub.keyless import KeylessOffsets
 from plumtree_quic.node.pubsub.subscription import AnySubscription, OrderedSubscription
-from plumtree_quic.node.pubsub.unacked import Unacked, used_capacity
+from plumtree_quic.node.pubsub.unacked import Unacked
 from plumtree_quic.proto.effects import Missed
-from plumtree_quic.store.contract import ACKED_RUNS_MAX, MessageStore, Page, StoredBundle
+from plumtree_quic.store.contract import ACKED_RUNS_MAX, MessageStore, Page, StoredBundle, StreamKey
+from plumtree_quic.store.overdue import OverdueStore, with_overdue
 
 # How much to read from the store at a time.
 PAGE_BYTES = 256 << 10
@@ -91,6 +101,9 @@ class MessageSource(Protocol):
     def fetch_keys(self, stored: StoredBundle) -> dict[KeyRef, bool]:
         """Fetch a bundle's missing keys. Return each, with whether it is worth a wait."""
 
+    def expired_seqs(self, stream: StreamKey, first: int, last: int) -> list[Range]:
+        """Return those of a stream's messages that the node has seen, and that have expired."""
+
     def when_durable(self, ticket: int) -> Awaitable[None]:
         """Return an awaitable that completes once the write identified by `ticket` is durable."""
 
@@ -122,6 +135,13 @@ class CatchUp:
     next_offset: int = attrs.field(init=False)
     unacked: Unacked = attrs.field(init=False)
     keyless: KeylessOffsets = attrs.field(init=False, factory=KeylessOffsets)
+    _overdue: OverdueStore | None = attrs.field(init=False)
+    # The same store, if it keeps this subscription's unacknowledged messages.
+    _keeper: OverdueStore | None = attrs.field(init=False)
+    # The unacknowledged offsets that were skipped as harmless, in case a loss follows.
+    _skipped_count: int = 0
+    # After such a skip, and until an ordered subscription is live: each stream's highest seq read.
+    _read_through: dict[StreamKey, int] | None = None
     _reports_gaps: bool = attrs.field(init=False)
     _first_live_offset: int = attrs.field(init=False)
     _last_consumed_offset: int = 0
@@ -133,7 +153,9 @@ class CatchUp:
     def __attrs_post_init__(self) -> None:
         cursor = self._cursor
         self.next_offset = cursor.next_offset
-        self.unacked = Unacked(self._store)
+        overdue = self._overdue = with_overdue(self._store)
+        self._keeper = overdue if overdue and cursor.name in overdue.interests else None
+        self.unacked = Unacked(self._store, self._keeper, cursor.name)
         self._first_live_offset = self._source.live_offset
         # When replaying from `since_ms`, offsets missing before the first message are not a loss.
         self._reports_gaps = (
@@ -168,12 +190,8 @@ class CatchUp:
         is_blocked = self._blocked_since < cutoff
         if not is_blocked and self._lagging_since >= cutoff - LAG_THRESHOLD_S:
             return 0.0
-        store = self._store
-        unread_count = self._source.live_offset - self.next_offset
         blocked_s = self._source.now() - self._blocked_since if is_blocked else 0.0
-        return min(
-            1.0, max(blocked_s / max(store.retention_s, 1.0), used_capacity(store, unread_count))
-        )
+        return min(1.0, self.unacked.risk_of(self.next_offset, self._source.live_offset, blocked_s))
 
     def offer(self, stored: StoredBundle) -> None:
         """Pass a newly delivered bundle to the subscription, or catch up if it is lagging."""
@@ -202,7 +220,7 @@ class CatchUp:
             self._is_reading = True
             old_offset = self._read_offset
             on_page = partial(self._on_due_page, old_offset) if self.keyless.due else self._on_page
-            self._store.read_from(old_offset, PAGE_BYTES, on_page)
+            self._store.read_from(max(old_offset, self._first_readable), PAGE_BYTES, on_page)
             if self._is_reading or self._read_offset == old_offset:
                 # The read is asynchronous, or the next bundle does not fit in the buffer.
                 return
@@ -210,6 +228,10 @@ class CatchUp:
     @property
     def _read_offset(self) -> int:
         return self.keyless.due.lowest if self.keyless.due else self.next_offset
+
+    @property
+    def _first_readable(self) -> int:
+        return 1 if self._overdue is None or self.name else self._overdue.expired_below
 
     def _on_due_page(self, start: int, page: Page) -> None:
         """Return to the messages that lacked a key. `page` was read at offset `start`."""
@@ -259,6 +281,7 @@ class CatchUp:
         self._is_reading = False
         old_offset = self.next_offset
         is_last_stored = bool(probe.kept) and probe.kept[0].at == self._last_consumed_offset
+        is_last_stored &= self._last_consumed_offset >= self._first_readable
         for stored in page.kept:
             if self.keyless.due:
                 break
@@ -275,6 +298,7 @@ class CatchUp:
             self._skip_to(self._source.live_offset, is_last_stored=is_last_stored)
         if self.is_live:
             self._lagging_since = math.inf
+            self._read_through = None
         if self._store.durable and self._read_offset != old_offset:
             # A durable store calls back asynchronously, after `pull` has returned.
             self.pull()
@@ -315,10 +339,20 @@ class CatchUp:
         first = self.next_offset
         self.next_offset = end_offset
         unacked = self._cursor.acked.missing(first, end_offset - 1)
+        keeper = self._keeper
+        is_ordered = isinstance(self.subscription, OrderedSubscription)
+        if keeper and is_ordered and keeper.kept.streams() and self._read_through is None:
+            self._read_through = {}
         if not unacked:
             return
         if self.name:
             self._store.acknowledge(self.name, first, end_offset - 1)
+        if keeper is not None and end_offset <= keeper.expired_below:
+            last_lost = keeper.last_lost.get(self.name, 0)
+            if not Intervals.of(unacked).covers(last_lost, last_lost):
+                if last_lost > first:
+                    self._skipped_count += Intervals.of(unacked).size
+                return
         if not self._reports_gaps or (
             is_last_stored and end_offset <= self._cursor.first_new_offset
         ):
@@ -326,11 +360,11 @@ class CatchUp:
         self._fail_evicted(unacked)
 
     def _fail_evicted(self, offsets: Sequence[Range]) -> None:
-        count = sum(last - first + 1 for first, last in offsets)
+        count = self._skipped_count + sum(last - first + 1 for first, last in offsets)
         self.subscription.fail(
             f"the store evicted up to {count} messages before this subscription read "
-            "them; read faster, or raise the store's limits (storage.max_messages, "
-            "storage.max_bytes, storage.retention). Subscribe again to resume after the gap"
+            "them; read faster, or raise the store's limits (storage.max_bytes, "
+            "storage.retention). Subscribe again to resume after the gap"
         )
 
     def _consume(self, stored: StoredBundle) -> None:
@@ -342,6 +376,8 @@ class CatchUp:
             if self.name:
                 self._store.acknowledge(self.name, stored.at, stored.next_at - 1)
             return
+        if self._read_through is not None:
+            self._skip_expired_seqs(stored, self._read_through)
         if stored.bundle.is_chunk:
             if self._cursor.acked.covers(stored.at, stored.at):
                 # An ordered subscription must see every sequence number, or it waits for them.
@@ -352,6 +388,20 @@ class CatchUp:
             self.chunks.check_overlap(stored.bundle)
             self._report_dropped()
         self._deliver(stored, None)
+
+    def _skip_expired_seqs(self, stored: StoredBundle, read_through: dict[StreamKey, int]) -> None:
+        """Keep an ordered subscription from waiting for the deleted messages before a bundle."""
+        bundle = stored.bundle
+        stream = (bundle.origin, bundle.epoch)
+        first = read_through.get(stream, 0) + 1
+        read_through[stream] = max(first - 1, bundle.last)
+        if first >= bundle.first:
+            return
+        assert self._keeper is not None
+        for expired in self._source.expired_seqs(stream, first, bundle.first - 1):
+            for low, high in self._keeper.kept.deleted(stream, *expired):
+                skipped = SkippedMessage[StoredBundle](*stream, low, high, DropReason.NOT_OWED, ())
+                self.subscription.on_message_dropped(stored.origin, skipped, self._source.now())
 
     def _deliver(self, stored: StoredBundle, due: Intervals | None) -> None:
         """Deliver a bundle's messages, or only those at the `due` offsets."""
@@ -374,9 +424,8 @@ class CatchUp:
             messages = []
             if self._signer_validator.report_withheld(stored, withheld_count) and self.name:
                 self._store.acknowledge(self.name, stored.at, stored.next_at - 1)
-        elif self.name:
-            for message in messages:
-                self.unacked.delivered_at[message.seq + shift] = message.received_at
+        elif self.name and messages:
+            self.unacked.add([each.seq + shift for each in messages], messages[0].received_at)
         self.subscription.deliver(stored, messages, self._source.now(), 0, unreadable)
         self._source.schedule_release()
 
@@ -494,7 +543,7 @@ class CatchUp:
             self._acknowledge_chunks(complete.chunks)
         elif self.name:
             redelivered = max(chunk.at for chunk in complete.chunks) < cursor.redelivered_below
-            self.unacked.delivered_at[complete.chunks[0].at] = now
+            self.unacked.add([complete.chunks[0].at], now)
             acknowledge = partial(self._acknowledge_large_message, complete.chunks)
             messages = [
                 with_ack(message, acknowledge, redelivered=redelivered) for message in messages
@@ -575,9 +624,11 @@ class CatchUp:
         """Attach an `ack` to each unacked message on a subscribed topic, and ack the rest now.
 
         Unreadable messages stay unacknowledged, so that they are delivered once a key arrives.
+        Skipped messages that directly follow a delivered one are acknowledged with it. Otherwise,
+        a subscriber that acknowledges nothing could leave the store one range per message.
         """
         cursor = self._cursor
-        result: list[Message] = []
+        wanted: list[Message] = []
         skipped = Intervals.of([(stored.at, stored.next_at - 1)] if due is None else due.ranges())
         shift = stored.at - stored.bundle.first
         for first, last in unreadable:
@@ -588,15 +639,20 @@ class CatchUp:
                 continue
             if self.subscription.matches(message.topic):
                 skipped.remove(offset, offset)
-                redelivered = offset < cursor.redelivered_below
-                acknowledge = partial(self._acknowledge, offset)
-                result.append(with_ack(message, acknowledge, redelivered=redelivered))
-        for first, last in skipped.ranges():
+                wanted.append(message)
+        result: list[Message] = []
+        ends = dict(skipped.ranges())
+        for message in wanted:
+            offset = message.seq + shift
+            acknowledge = partial(self._acknowledge, offset, ends.pop(offset + 1, offset))
+            redelivered = offset < cursor.redelivered_below
+            result.append(with_ack(message, acknowledge, redelivered=redelivered))
+        for first, last in ends.items():
             if not cursor.acked.covers(first, last):
                 self._store.acknowledge(self.name, first, last)
         return result
 
-    def _acknowledge(self, offset: int) -> Awaitable[None]:
+    def _acknowledge(self, offset: int, last: int) -> Awaitable[None]:
         self._source.check_running()
         self.unacked.delivered_at.pop(offset, None)
-        return self._source.when_durable(self._store.acknowledge(self.name, offset, offset))
+        return self._source.when_durable(self._store.acknowledge(self.name, offset, last))

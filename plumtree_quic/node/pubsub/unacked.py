@@ -1,11 +1,33 @@
 """Tracks the messages that a durable subscription has delivered, but not yet acknowledged."""
 
 from collections import OrderedDict
-from collections.abc import Container
+from collections.abc import Container, Iterable, Sequence
+from math import inf
 
 import attrs
 
+from plumtree_quic.config.patterns import count_segments
+from plumtree_quic.ids import MemberKey
 from plumtree_quic.store.contract import MessageStore
+from plumtree_quic.store.interest import Interest
+from plumtree_quic.store.names import split_key
+from plumtree_quic.store.overdue import MAX_OVERDUE_S, OverdueStore, with_overdue
+
+# Health depends only on the oldest message, so later ones need not all be tracked.
+MAX_TRACKED = 100_000
+# Saved topics take memory even while their subscription is closed. If another user's subscription
+# has more pattern segments than this, it is saved as one to all topics.
+MAX_SAVED_GUEST_SEGMENTS = 256
+
+
+def save_topics(
+    store: MessageStore, key: str, patterns: Sequence[str], local: MemberKey, *, own: bool
+) -> None:
+    """Tell the store which messages to keep for the durable subscription `key`, if it can."""
+    if split_key(key)[0] is not None and count_segments(patterns) > MAX_SAVED_GUEST_SEGMENTS:
+        patterns = ["**"]
+    if (overdue := with_overdue(store)) is not None:
+        overdue.set_interest(key, Interest(tuple(patterns), tuple(patterns) if own else (), local))
 
 
 def used_capacity(store: MessageStore, message_count: int) -> float:
@@ -21,9 +43,23 @@ def used_capacity(store: MessageStore, message_count: int) -> float:
     return max(fractions)
 
 
+def overdue_capacity(store: MessageStore) -> float:
+    """Return how much of its budget for overdue messages an `OverdueStore` uses."""
+    stats = store.stats()
+    fractions = [0.0]
+    if max_messages := getattr(store, "messages_max", 0):
+        fractions.append(stats["store_overdue_messages"] / max_messages)
+    if max_bytes := getattr(store, "bytes_max", 0):
+        fractions.append(stats["store_overdue_bytes"] / max_bytes)
+    return max(fractions)
+
+
 @attrs.define(eq=False, repr=False)
 class Unacked:
     """The unacknowledged messages of one subscription.
+
+    Args:
+        overdue: the store, if it keeps this subscription's messages beyond its limits.
 
     Attributes:
         delivered_at: when each was delivered (monotonic), by store offset, oldest first.
@@ -31,8 +67,28 @@ class Unacked:
     """
 
     _store: MessageStore
+    _overdue: OverdueStore | None = None
+    _name: str = ""
     delivered_at: OrderedDict[int, float] = attrs.field(factory=OrderedDict)
     risk: float = 0.0
+
+    def add(self, offsets: Iterable[int], now: float) -> None:
+        """Record that messages were delivered."""
+        if len(self.delivered_at) < MAX_TRACKED:
+            self.delivered_at.update(dict.fromkeys(offsets, now))
+
+    def risk_of(self, offset: int, live_offset: int, age_s: float) -> float:
+        """Return how close the store is to evicting a message. Above 1, it has done so."""
+        store = self._store
+        overdue = self._overdue
+        if overdue is None:
+            age = age_s / max(store.retention_s, 1.0)
+            return max(age, used_capacity(store, live_offset - offset))
+        if offset <= overdue.last_lost.get(self._name, 0):
+            return inf
+        age = age_s / max(store.retention_s, MAX_OVERDUE_S)
+        used = overdue_capacity(store) if offset < overdue.expired_below else 0.0
+        return min(1.0, max(age, used))
 
     def update(self, live_offset: int, now: float, held: Container[int] = ()) -> None:
         """Recompute `risk`, and forget the messages that the store must have evicted.
@@ -44,8 +100,7 @@ class Unacked:
         for offset, delivered_at in self.delivered_at.items():
             if offset in held:
                 continue
-            age = (now - delivered_at) / max(self._store.retention_s, 1.0)
-            if (risk := max(age, used_capacity(self._store, live_offset - offset))) <= 1.0:
+            if (risk := self.risk_of(offset, live_offset, now - delivered_at)) <= 1.0:
                 # A burst can fill a small store before even a quick subscriber has acknowledged.
                 self.risk = risk if now - delivered_at >= 1.0 else 0.0
                 break

@@ -9,7 +9,7 @@ import contextlib
 import hashlib
 import os
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from itertools import islice
 
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -31,6 +31,9 @@ KEY_LIFETIME_S = 600.0
 # know. They keep its key for at least this long.
 MIN_DEAD_LETTER_AGE_MS = 86_400_000
 SWEEP_INTERVAL_S = 60.0
+# A store expires bundles in arrival order, and only periodically. It can thus take this many more
+# retention periods to find that one is unacknowledged.
+EXPIRY_DELAY_FACTOR = 1.1
 MAX_KEYRING_BYTES = 64 << 20
 # An upper bound on the memory that a key takes besides its grant.
 KEY_OVERHEAD_BYTES = 2_048
@@ -124,6 +127,8 @@ class Keyring:
     Args:
         recovered: the keys that were stored before a restart.
         save, delete: write a key to the store, and delete one by its ID.
+        overdue_keys: returns the keys of the bundles that the store keeps beyond `max_age_s`, or
+            None if it has no durable subscription for which it would.
     """
 
     def __init__(
@@ -132,7 +137,9 @@ class Keyring:
         recovered: Iterable[StoredKey],
         save: Callable[[StoredKey], object],
         delete: Callable[[bytes], object],
+        overdue_keys: Callable[[], Container[KeyRef] | None] = lambda: None,
     ) -> None:
+        self._overdue_keys = overdue_keys
         self._max_age_ms = int(1000 * max_age_s) + CLOCK_SKEW_MS
         self._save = save
         self._delete = delete
@@ -214,8 +221,11 @@ class Keyring:
     def expire(self, now: float, now_ms: int) -> None:
         """Delete the keys whose bundles have all expired. Call this at `next_sweep_at`."""
         self.next_sweep_at = now + SWEEP_INTERVAL_S
+        overdue = self._overdue_keys()
+        grace_ms = 0 if overdue is None else EXPIRY_DELAY_FACTOR * self._max_age_ms
         for key in list(self._keys.values()):
-            if key.used_until_ms + self.max_age_ms(key) < now_ms:
+            has_expired = key.used_until_ms + self.max_age_ms(key) + grace_ms < now_ms
+            if has_expired and key.ref not in (overdue or ()):
                 self._retire(self._keys.pop(key.ref))
 
     def max_age_ms(self, key: TopicKey) -> int:

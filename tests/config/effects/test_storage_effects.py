@@ -27,6 +27,14 @@ async def test_storage_is_on_disk_with_a_state_dir_and_in_memory_without(pki, tm
             a.subscribe(since=0)
 
 
+@shows_effect_of("storage.in_memory")
+async def test_in_memory_allows_manual_acks_but_no_state_dir(pki, tmp_path):
+    async with node(pki, enabled=True, in_memory=True) as a:
+        a.subscribe(ack="manual", name="jobs").close()
+    with pytest.raises(ConfigError, match="cannot be combined with a state directory"):
+        await node(pki, tmp_path, enabled=True, in_memory=True).start()
+
+
 @shows_effect_of("storage.max_messages", "storage.max_bytes")
 @pytest.mark.parametrize(
     ("settings", "limit"),

@@ -63,7 +63,7 @@ def positions(items):
 
 async def test_store_backed_fifo_reports_gaps_and_follows_new_epochs(pki):
     async with node(pki, "a") as a, node(pki, "b", store=MemoryStore()) as b:
-        options = {"order": "fifo", "ack": "manual", "gap_timeout": 0.2}
+        options = {"order": "fifo", "ack": "manual", "name": "jobs", "gap_timeout": 0.2}
         async with b.subscribe("t", **options) as messages:
             inject(b, a, (1, 1), (1, 4))
             assert positions(await collect(messages, 3)) == [(1, 1), (1, 2, 3), (1, 4)]
@@ -85,7 +85,7 @@ async def test_uncommitted_message_is_not_reported_as_a_gap(pki):
     async with (
         node(pki, "a") as a,
         node(pki, "b", store=store) as b,
-        b.subscribe("t", order="fifo", ack="manual") as messages,
+        b.subscribe("t", order="fifo", ack="manual", name="jobs") as messages,
     ):
         inject(b, a, (1, 1))
         store.commit()
@@ -103,11 +103,11 @@ async def test_uncommitted_message_is_not_reported_as_a_gap(pki):
 async def test_message_not_yet_read_from_the_store_is_not_reported_as_a_gap(pki):
     store = ManualStore()
     async with node(pki, "a") as a, node(pki, "b", store=store) as b:
-        b.subscribe("t", order="fifo", ack="manual").close()
+        b.subscribe("t", order="fifo", ack="manual", name="jobs").close()
         inject(b, a, (1, 1), (1, 3), (1, 2))
         store.commit()
         mark_seen(b, a, 1, 3)
-        async with b.subscribe("t", order="fifo", ack="manual") as messages:
+        async with b.subscribe("t", order="fifo", ack="manual", name="jobs") as messages:
             store.complete_read()
             store.complete_read()
             inside.delivery(b).ordering.release()
@@ -118,9 +118,9 @@ async def test_message_not_yet_read_from_the_store_is_not_reported_as_a_gap(pki)
 
 async def test_epochs_are_delivered_in_order_regardless_of_store_order(pki):
     async with node(pki, "a") as a, node(pki, "b", store=MemoryStore()) as b:
-        b.subscribe("t", order="fifo", ack="manual").close()
+        b.subscribe("t", order="fifo", ack="manual", name="jobs").close()
         inject(b, a, (2, 1), (1, 1))
         mark_seen(b, a, 1, 1)
         mark_seen(b, a, 2, 1)
-        async with b.subscribe("t", order="fifo", ack="manual") as messages:
+        async with b.subscribe("t", order="fifo", ack="manual", name="jobs") as messages:
             assert positions(await collect(messages, 2)) == [(1, 1), (2, 1)]

@@ -1,6 +1,8 @@
 """Stored messages are revalidated when they are read, because their signer may be revoked."""
 
 import contextlib
+import math
+import time
 
 import pytest
 from cryptography.hazmat.primitives.hashes import SHA256
@@ -68,6 +70,24 @@ async def test_rejected_signers_unacked_messages_are_not_redelivered(tmp_path, h
         assert worker.stats()["messages_revoked"] == 2
     events = site.watches["worker"].of("stored.revoked")
     assert [(each["origin"].name, each["messages"]) for each in events] == [("stolen", 1)] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.threat("revocation")
+async def test_overdue_messages_of_a_revoked_signer_are_withheld_after_its_cache_entry(tmp_path):
+    site = Site(tmp_path, "worker", "stolen", "honest")
+    async with worker_with_backlog(site):
+        pass
+    async with node(site, "worker") as worker:
+        inside.store(worker).expire(int(1000 * time.time()) + 3_600_000)
+        await until(
+            lambda: not worker.stats()["store_messages"] and inside.store(worker).kept.chains
+        )
+        inside.driver(worker).keys.expire(math.inf, ())
+        REJECT["crl"](site)
+        worker.reload_credentials()
+        async with worker.subscribe(ack="manual", name="jobs") as jobs:
+            assert [each.payload for each in await collect(jobs, 1)] == [b"ship"]
 
 
 @pytest.mark.slow

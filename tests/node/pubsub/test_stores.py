@@ -154,29 +154,35 @@ async def test_only_unacked_messages_are_redelivered_and_marked(pki):
     async with node(pki, "a", MemoryStore()) as a:
         async with node(pki, "b", store) as b:
             await joined(a, b)
-            async with b.subscribe("t", ack="manual") as messages:
+            async with b.subscribe("t", ack="manual", name="jobs") as messages:
                 await publish(a, 1, 2, 3, 4)
                 got = await collect(messages, 4)
                 assert not any(each.redelivered for each in got)
                 for each in got[::2]:
                     await each.ack()
                 with pytest.raises(LocalProtocolError, match="is already open"):
-                    b.subscribe(ack="manual")
+                    b.subscribe(ack="manual", name="jobs")
                 with pytest.raises(LocalProtocolError, match="is open"):
-                    b.forget_reader("default")
-            async with b.subscribe("t", ack="manual") as messages:
+                    b.forget_reader("jobs")
+            async with b.subscribe("t", ack="manual", name="jobs") as messages:
                 await publish(a, 5)
                 got = await collect(messages, 3)
                 assert numbers_of(got) == [2, 4, 5]
                 assert [each.redelivered for each in got] == [True, True, False]
                 await got[0].ack()
-        async with node(pki, "b", store) as b, b.subscribe("t", ack="manual") as messages:
+        async with (
+            node(pki, "b", store) as b,
+            b.subscribe("t", ack="manual", name="jobs") as messages,
+        ):
             got = await collect(messages, 2)
             assert numbers_of(got) == [4, 5]
             assert all(each.redelivered for each in got)
             for each in got:
                 await each.ack()
-        async with node(pki, "b", store) as b, b.subscribe("t", ack="manual") as messages:
+        async with (
+            node(pki, "b", store) as b,
+            b.subscribe("t", ack="manual", name="jobs") as messages,
+        ):
             await joined(a, b)
             await publish(a, 6)
             assert numbers_of(await collect(messages, 1)) == [6]
@@ -184,7 +190,7 @@ async def test_only_unacked_messages_are_redelivered_and_marked(pki):
 
 async def test_redelivered_flag_survives_a_subscription_that_read_less(pki):
     async with node(pki, "a", MemoryStore()) as a:
-        subscribe = partial(a.subscribe, own=True, ack="manual", buffer=2)
+        subscribe = partial(a.subscribe, own=True, ack="manual", name="jobs", buffer=2)
         async with subscribe() as messages:
             await publish(a, *range(6))
             await collect(messages, 6)
@@ -218,20 +224,21 @@ async def test_since_never_filters_out_new_messages(pki):
 async def test_since_does_not_skip_messages_for_an_existing_name(pki):
     store = MemoryStore(messages_max=10)
     async with running(node(pki, "a", MemoryStore()), node(pki, "b", store)) as (a, b):
-        async with b.subscribe(ack="manual", since=0) as messages:
+        async with b.subscribe(ack="manual", name="jobs", since=0) as messages:
             await publish(a, 1, 2)
             first, _ = await collect(messages, 2)
             await first.ack()
-        async with b.subscribe(ack="manual", since=time.time() + 60) as messages:
+        async with b.subscribe(ack="manual", name="jobs", since=time.time() + 60) as messages:
             (second,) = await collect(messages, 1)
             assert (int(second.payload), second.redelivered) == (2, True)
         await publish(a, *range(3, 40))
         await until(lambda: b.stats()["messages_delivered"] == 39)
-        async with b.subscribe(ack="manual", since=0) as messages:
+        async with b.subscribe(ack="manual", name="jobs", since=0) as messages:
             with pytest.raises(LocalProtocolError, match="the store evicted up to"):
                 await collect(messages, 10)
-        async with b.subscribe(ack="manual", since=0) as messages:
-            assert numbers_of(await collect(messages, 10)) == list(range(30, 40))
+        async with b.subscribe(ack="manual", name="jobs", since=0) as messages:
+            # Unacknowledged messages have a further budget of ten.
+            assert numbers_of(await collect(messages, 20)) == list(range(20, 40))
 
 
 @pytest.mark.parametrize("since", [None, "now"])
@@ -239,12 +246,12 @@ async def test_unacked_history_is_redelivered(pki, since):
     async with node(pki, "a", MemoryStore()) as a:
         await publish(a, 1)
         b = node(pki, "b", MemoryStore())
-        async with b, b.subscribe(ack="manual", since=0) as messages:
+        async with b, b.subscribe(ack="manual", name="jobs", since=0) as messages:
             await b.join([a.address])
             assert numbers_of(await collect(messages, 1)) == [1]
             messages.close()
             later = time.time() + 60 if since else None
-            async with b.subscribe(ack="manual", since=later) as messages:
+            async with b.subscribe(ack="manual", name="jobs", since=later) as messages:
                 await publish(a, 2)
                 got = await collect(messages, 2)
                 assert [(int(each.payload), each.redelivered) for each in got] == [
@@ -257,10 +264,16 @@ async def test_unacked_history_is_redelivered_after_a_restart_without_since(pki)
     store = MemoryStore()
     async with node(pki, "a", MemoryStore()) as a:
         await publish(a, 1)
-        async with node(pki, "b", store) as b, b.subscribe(ack="manual", since=0) as messages:
+        async with (
+            node(pki, "b", store) as b,
+            b.subscribe(ack="manual", name="jobs", since=0) as messages,
+        ):
             await b.join([a.address])
             assert numbers_of(await collect(messages, 1)) == [1]
-        async with node(pki, "b", store) as b, b.subscribe(ack="manual", own=True) as messages:
+        async with (
+            node(pki, "b", store) as b,
+            b.subscribe(ack="manual", name="jobs", own=True) as messages,
+        ):
             await publish(b, 2)
             assert numbers_of(await collect(messages, 1)) == [1]
 
@@ -268,10 +281,10 @@ async def test_unacked_history_is_redelivered_after_a_restart_without_since(pki)
 async def test_oversized_stored_message_is_skipped_and_counted_once(pki):
     small = PlumtreeConfig.lan(max_message_size=1)
     async with running(node(pki, "a"), node(pki, "b", MemoryStore(), small)) as (a, b):
-        b.subscribe(ack="manual").close()
+        b.subscribe(ack="manual", name="jobs").close()
         await publish(a, 10, 1)
         await until(lambda: b.stats()["messages_oversized"] == 1)
-        async with b.subscribe(ack="manual") as messages:
+        async with b.subscribe(ack="manual", name="jobs") as messages:
             assert numbers_of(await collect(messages, 1)) == [1]
         assert b.stats()["messages_oversized"] == 1
 
@@ -280,7 +293,7 @@ async def test_eviction_before_a_name_is_first_used_is_not_a_loss(pki):
     async with node(pki, "a", MemoryStore(messages_max=10)) as a:
         await publish(a, *range(30))
         for _ in range(2):
-            async with a.subscribe(own=True, ack="manual", since=0) as messages:
+            async with a.subscribe(own=True, ack="manual", name="jobs", since=0) as messages:
                 assert numbers_of(await collect(messages, 10)) == list(range(20, 30))
 
 
@@ -337,12 +350,12 @@ async def test_each_durable_name_has_its_own_position(pki):
 
 async def test_other_topics_are_acknowledged_automatically(pki):
     async with running(node(pki, "a", MemoryStore()), node(pki, "b", MemoryStore())) as (a, b):
-        async with b.subscribe("t", ack="manual") as messages:
+        async with b.subscribe("t", ack="manual", name="jobs") as messages:
             await publish(a, *range(5), topic="other")
             await publish(a, 7)
             (message,) = await collect(messages, 1)
             await message.ack()
-        state = inside.store(b).reader("default")
+        state = inside.store(b).reader("jobs")
         assert state.acked == ((state.start, state.start + 5),)
 
 
@@ -441,10 +454,10 @@ async def test_node_does_not_start_if_its_store_cannot_be_opened(pki, tmp_path):
 
 async def test_ack_is_ignored_after_forget_reader_and_raises_after_shutdown(pki):
     async with running(node(pki, "a", MemoryStore()), node(pki, "b", MemoryStore())) as (a, b):
-        async with b.subscribe("t", ack="manual") as messages:
+        async with b.subscribe("t", ack="manual", name="jobs") as messages:
             await publish(a, 1, 2)
             first, second = await collect(messages, 2)
-        b.forget_reader("default")
+        b.forget_reader("jobs")
         await first.ack()
     with pytest.raises(NodeClosed):
         second.ack()
@@ -480,7 +493,7 @@ async def test_shutdown_fails_a_large_broadcast_that_waits_for_the_disk(pki, fai
 async def test_shutdown_fails_an_ack_that_is_not_yet_durable(pki, failing):
     store, broken = failing
     async with running(node(pki, "a"), node(pki, "b", store)) as (a, b):
-        async with b.subscribe("t", ack="manual") as messages:
+        async with b.subscribe("t", ack="manual", name="jobs") as messages:
             await publish(a, 1)
             (message,) = await collect(messages, 1)
             broken.append(True)
@@ -502,13 +515,13 @@ async def test_failed_start_releases_the_store(pki, tmp_path):
 async def test_eviction_of_acked_messages_is_not_a_loss(pki):
     store = MemoryStore(messages_max=10)
     async with running(node(pki, "a", MemoryStore()), node(pki, "b", store)) as (a, b):
-        async with b.subscribe("t", ack="manual") as messages:
+        async with b.subscribe("t", ack="manual", name="jobs") as messages:
             for number in range(30):
                 await publish(a, number)
                 (message,) = await collect(messages, 1)
                 await message.ack()
         assert b.stats()["store_evicted"] >= 20
-        async with b.subscribe("t", ack="manual") as messages:
+        async with b.subscribe("t", ack="manual", name="jobs") as messages:
             await publish(a, 30)
             assert numbers_of(await collect(messages, 1)) == [30]
         assert b.stats()["store_unacked_evicted"] == 0
