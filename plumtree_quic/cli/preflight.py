@@ -83,6 +83,7 @@ from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.policy_file import MAX_POLICY_BYTES
 from plumtree_quic.security.rules import Rule
 from plumtree_quic.store.hints import write_error_hint
+from plumtree_quic.store.outbox import outbox_max_messages
 from plumtree_quic.store.sqlite_outbox import peek_outbox
 from plumtree_quic.store.sqlite_schema import verify_file
 
@@ -291,8 +292,9 @@ def _check_keep_for(settings: Settings) -> Iterator[Finding]:
         yield from (_warning_from_text("keep_for", text) for text in lint_subscription(each.topics))
         message = (
             f"messages on {', '.join(each.topics)} are kept until group {each.group} of "
-            f"{', '.join(each.replicas)} handles them; the outbox holds {storage.max_messages:,} "
-            f"messages or {storage.max_bytes / 1e6:,.0f} MB"
+            f"{', '.join(each.replicas)} handles them; the outbox holds "
+            f"{outbox_max_messages(storage.max_messages):,} messages or "
+            f"{storage.max_bytes / 1e6:,.0f} MB"
         )
         if each.publishers:
             message += f"; this keeper keeps and confirms the jobs of {', '.join(each.publishers)}"

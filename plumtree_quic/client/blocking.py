@@ -230,7 +230,7 @@ class Client:
         when_full: "WhenFull | None" = None,
         since: "datetime.datetime | float | None" = None,
         ack: Literal["auto", "manual"] = "auto",
-        name: str = "default",
+        name: str | None = None,
         on_gap: Callable[[], object] | None = None,
     ) -> "ClientSubscription":
         """Subscribe to `topic`.
@@ -304,7 +304,7 @@ class Client:
         order: Literal["unordered", "fifo"] | None = None,
         since: "datetime.datetime | float | None" = None,
         ack: Literal["auto", "manual"] = "auto",
-        name: str = "default",
+        name: str | None = None,
         on_gap: Callable[[], object] | None = None,
         concurrency: int = 1,
         key: "KeyFunction | None" = None,

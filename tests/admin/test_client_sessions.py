@@ -298,7 +298,7 @@ async def test_stopping_node_waits_for_all_acks(pki, tmp_path):
         control = ControlServer(node, tmp_path)
         await control.start()
         finish = control._client_listener.drain
-        async with client.subscribe("a", ack="manual") as messages:
+        async with client.subscribe("a", ack="manual", name="jobs") as messages:
             await node.broadcast_many([b"1", b"2"], "a")
             first, second = await anext(messages), await anext(messages)
             control.leave_asked.set()

@@ -466,7 +466,9 @@ async def test_dead_letter_is_never_dead_lettered_again(api, define):
     assert (await read(letters)).payload == b"x"
 
 
-@pytest.mark.parametrize("options", [{}, {"concurrency": 2}, {"ack": "manual"}], ids="".join)
+@pytest.mark.parametrize(
+    "options", [{}, {"concurrency": 2}, {"ack": "manual", "name": "jobs"}], ids="".join
+)
 async def test_only_other_subscribers_get_a_dead_letter(api, caplog, options):
     topics = []
 
@@ -504,7 +506,7 @@ async def test_give_up_dead_letters_and_acknowledges_at_once(api, define, cause,
     def handle(message):
         raise GiveUp("declined") from cause
 
-    await api.subscriber(define(handle), retries=5, dead_letter="failed", ack="manual")
+    await api.subscriber(define(handle), retries=5, dead_letter="failed", ack="manual", name="jobs")
     await api.publish(1)
     headers = (await read(letters)).headers
     assert (headers["dead-letter.error"], headers["dead-letter.attempts"]) == (error, "1")
@@ -517,7 +519,7 @@ async def test_typed_subscriber_can_give_up_in_a_retry(api, caplog):
         api.seen.append(message.attempt)
         raise KeyError(number) if message.attempt == 1 else GiveUp("declined")
 
-    await api.subscriber(handle, retries=5, ack="manual")
+    await api.subscriber(handle, retries=5, ack="manual", name="jobs")
     await api.publish(1)
     (record,) = await logged(caplog, "subscriber.error")
     assert (record.levelname, record.exc_info, api.seen) == ("WARNING", None, [1, 2])
@@ -544,9 +546,14 @@ def wants_a_list(numbers: list[int]):
     ("function", "options", "outcome", "text"),
     [
         (failing([], 9), {}, "dropped", "is dropped"),
-        (failing([], 9), {"ack": "manual"}, "unacknowledged", "stays unacknowledged"),
+        (
+            failing([], 9),
+            {"ack": "manual", "name": "jobs"},
+            "unacknowledged",
+            "stays unacknowledged",
+        ),
         (failing([], 9), {"dead_letter": "failed"}, "dead_lettered", "was dead-lettered"),
-        (decline, {"ack": "manual"}, "dropped", "is dropped"),
+        (decline, {"ack": "manual", "name": "jobs"}, "dropped", "is dropped"),
         (decline, {"dead_letter": "failed"}, "dead_lettered", "was dead-lettered"),
         (wants_a_list, {}, "dropped", "is dropped"),
         (wants_a_list, {"dead_letter": "failed"}, "dead_lettered", "was dead-lettered"),
@@ -569,7 +576,7 @@ async def test_failure_after_the_acknowledgment_is_logged_as_a_drop(api, define,
         message.ack()
         raise KeyError
 
-    await api.subscriber(define(handle), ack="manual")
+    await api.subscriber(define(handle), ack="manual", name="jobs")
     await api.publish(1)
     (record,) = await logged(caplog, "subscriber.error")
     assert record.outcome == "dropped"

@@ -155,13 +155,13 @@ async def test_give_up_is_not_acknowledged_if_its_dead_letter_is_rejected(tmp_pa
     async with cluster(1, policy=policy) as net:
         store = MemoryStore()
         async with net.node("b", store=store) as b:
-            b.subscriber("orders", decline, dead_letter="failed", ack="manual")
+            b.subscriber("orders", decline, dead_letter="failed", ack="manual", name="jobs")
             await net.converged()
             await net[0].broadcast(b"tea", "orders")
             await net.converged()
         assert outcomes(caplog) == ["unacknowledged"]
         async with net.node("b", store=store) as b:
-            assert len(await take_all(b.subscribe("orders", ack="manual"))) == 1
+            assert len(await take_all(b.subscribe("orders", ack="manual", name="jobs"))) == 1
 
 
 @pytest.mark.slow
@@ -214,7 +214,7 @@ async def test_own_dead_letter_is_recognized_after_a_restart():
             topics.append(message.topic)
             raise ValueError
 
-        options = {"own": True, "ack": "manual", "dead_letter": "failed"}
+        options = {"own": True, "ack": "manual", "name": "jobs", "dead_letter": "failed"}
         async with net.node("b", store=store) as b:
 
             @b.subscriber("*", **options)

@@ -106,13 +106,15 @@ async def test_message_that_times_out_stays_unacknowledged(caplog):
     async with cluster(1) as net:
         store, delegate = MemoryStore(), Losses()
         async with net.node("w", store=store, delegate=delegate) as node:
-            node.subscriber("orders", hang, timeout=1, ack="manual", own=True)
+            node.subscriber("orders", hang, timeout=1, ack="manual", name="jobs", own=True)
             await node.broadcast(b"tea", "orders")
             await asyncio.sleep(2.0)
             assert "within its timeout of 1 s" in caplog.text
             assert "in hang" in caplog.text
         async with net.node("w", store=store) as node:
-            (message,) = await take_all(node.subscribe("orders", ack="manual", own=True))
+            (message,) = await take_all(
+                node.subscribe("orders", ack="manual", name="jobs", own=True)
+            )
         assert (message.payload, delegate.counts) == (b"tea", {})
 
 

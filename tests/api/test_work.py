@@ -85,7 +85,7 @@ async def test_invalid_payload_is_acknowledged_without_other_options(host):
     def handle(number: int):
         handled.append(number)
 
-    await subscribe(handle, ack="manual")
+    await subscribe(handle, ack="manual", name="jobs")
     await node.broadcast_many([b"{", b"2"], "orders")
     (catch_up,) = node._lifecycle.parts.delivery.subscriptions.catch_ups
     await until(lambda: handled == [2] and list(catch_up.unacked.delivered_at) == [2])
@@ -99,7 +99,9 @@ async def test_attempt_that_times_out_is_retried_and_dead_lettered(host):
         attempts.append((number, message.attempt))
         await asyncio.Event().wait()
 
-    await subscribe(handle, timeout=0.01, retries=1, dead_letter="failed", ack="manual")
+    await subscribe(
+        handle, timeout=0.01, retries=1, dead_letter="failed", ack="manual", name="jobs"
+    )
     letters = node.subscribe("failed", own=True)
     await node.broadcast_many([b"1", b"2"], "orders")
     await until(lambda: letters.pending == 2)
@@ -216,7 +218,8 @@ async def test_private_dead_letter_needs_the_same_audience(tmp_path):
 
 @pytest.mark.slow
 @virtual
-async def test_refused_dead_letter_stays_unacknowledged_and_shows_in_health(tmp_path):
+async def test_refused_dead_letter_stays_unacknowledged_and_shows_in_health(tmp_path, monkeypatch):
+    monkeypatch.setattr("plumtree_quic.node.pubsub.unacked.MAX_OVERDUE_S", 300)
     deny = '[[deny]]\nidentities = ["/node/*"]\nmay = ["publish"]\ntopics = ["failed"]\n'
     (policy := tmp_path / "policy").write_text(ALLOW_ALL + deny)
     async with cluster(1, policy=policy) as net:
@@ -280,7 +283,7 @@ async def test_subscriber_can_stop_its_own_node(options):
         *({"group": "g", "replicas": value} for value in ("billing", [], [1], 1)),
         {"replicas": "/node/*"},
         {"group": "g", "since": 0},
-        {"group": "g", "ack": "manual"},
+        {"group": "g", "ack": "manual", "name": "jobs"},
         {"group": "g", "order": "fifo"},
         {"concurrency": 2, "order": "fifo"},
     ],

@@ -590,12 +590,15 @@ def test_subscribe_has_the_same_defaults_as_on_a_node(kind):
 async def test_unawaited_acks_are_flushed_when_the_client_closes(pki, tmp_path):
     async with serving(pki, tmp_path, store=MemoryStore()) as node:
         async with AsyncClient(tmp_path) as client:
-            messages = await client.subscribe(ack="manual").__aenter__()
+            messages = await client.subscribe(ack="manual", name="jobs").__aenter__()
             await node.broadcast_many([b"first"] * 2_000)
             for each in [await read(messages) for _ in range(2_000)]:
                 each.ack()
         await node.broadcast(b"last")
-        async with AsyncClient(tmp_path) as client, client.subscribe(ack="manual") as messages:
+        async with (
+            AsyncClient(tmp_path) as client,
+            client.subscribe(ack="manual", name="jobs") as messages,
+        ):
             assert (await read(messages)).payload == b"last"
 
 

@@ -16,7 +16,7 @@ def test_backlog_is_processed_once_across_node_restarts(files):
     state, done = str(files / "state"), []
     with Client(state, timeout=WAIT_S) as client:
 
-        @client.subscriber("orders", ack="manual", own=True)
+        @client.subscriber("orders", ack="manual", name="jobs", own=True)
         def handle(message):
             time.sleep(0.02)
             client.broadcast(message.payload, "invoices")
@@ -37,7 +37,7 @@ def test_backlog_that_can_no_longer_be_acked_is_discarded(files):
     options = ("--state-dir", state, "--set", "storage.enabled=true")
     with Client(state, timeout=WAIT_S) as client:
 
-        @client.subscriber("orders", ack="manual", own=True)
+        @client.subscriber("orders", ack="manual", name="jobs", own=True)
         def handle(message):
             done.append(int(message.payload))
             is_killed.wait(WAIT_S)

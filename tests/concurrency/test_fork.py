@@ -43,7 +43,7 @@ async def test_every_use_of_a_node_in_a_child_fails_with_a_hint(pki, tmp_path):
     async with Node(**options(pki, store=SqliteStore(tmp_path / "a.db"))) as node:
         subscription = node.subscribe(own=True)
         ordered = node.subscribe(order="fifo")
-        acked = node.subscribe(own=True, ack="manual")
+        acked = node.subscribe(own=True, ack="manual", name="jobs")
         receipt = await node.broadcast(b"one")
         message = await asyncio.wait_for(anext(acked), WAIT_S)
         events = node.events()
@@ -155,7 +155,7 @@ async def test_unstarted_node_can_start_in_a_child(pki):
 
 async def test_messages_can_be_pickled_but_node_objects_cannot(pki):
     async with Node(**options(pki, store=MemoryStore())) as node:
-        subscription = node.subscribe(own=True, ack="manual")
+        subscription = node.subscribe(own=True, ack="manual", name="jobs")
         receipt = await node.broadcast(b"one")
         message = await asyncio.wait_for(anext(subscription), WAIT_S)
         sent = pickle.loads(pickle.dumps(message))

@@ -48,7 +48,7 @@ PRESET_VALUES = {
         StorageConfig(
             enabled=False,
             retention=300.0,
-            max_messages=100_000,
+            max_messages=None,
             max_bytes=256 << 20,
             synchronous="full",
         ),
@@ -170,6 +170,7 @@ INVALID_NESTED = {
     (SyncConfig, "enabled"): ("true", 1),
     (SyncConfig, "sync_interval"): (0, 86_401),
     (StorageConfig, "enabled"): (None, 1),
+    (StorageConfig, "in_memory"): (None, 1),
     (StorageConfig, "retention"): (0.5, 30 * 86_400 + 1),
     (StorageConfig, "max_messages"): (0, 100_000_001),
     (StorageConfig, "max_bytes"): (1 << 19, (1 << 40) + 1),

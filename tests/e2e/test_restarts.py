@@ -31,7 +31,7 @@ async def work(request):
     return request.payload
 
 if "PLUMTREE_STORAGE__ENABLED" in os.environ:
-    @node.subscriber("orders", ack="manual")
+    @node.subscriber("orders", ack="manual", name="jobs")
     async def bill(message):
         await asyncio.sleep({work_s})
         journal.write(message.payload + b"\\n")

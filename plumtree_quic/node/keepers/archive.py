@@ -64,7 +64,8 @@ class Archive:
             self._overhead_bytes = cache.ENTRY_OVERHEAD_BYTES
         else:
             # These attributes are not required of a custom store.
-            max_messages = getattr(store, "messages_max", inf)
+            max_messages = getattr(store, "messages_max", None)
+            max_messages = inf if max_messages is None else max_messages
             limits = Stamp(store.retention_s, max_messages, getattr(store, "bytes_max", inf))
             self._overhead_bytes = memory.ENTRY_OVERHEAD_BYTES
         self.retention = Retention(limits._replace(seconds=min(limits.seconds, MAX_BACKLOG_AGE_S)))

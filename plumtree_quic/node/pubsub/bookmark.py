@@ -8,8 +8,12 @@ count toward the limit on names, and keeps no message beyond the store's limits.
 """
 
 import logging
+from collections.abc import Sequence
 
+from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.errors import StoreError
+from plumtree_quic.ids import MemberKey
+from plumtree_quic.messages.absences import SavedBacklogs
 from plumtree_quic.store.contract import BOOKMARK_NAME, MessageStore
 from plumtree_quic.store.interest import Interest
 from plumtree_quic.store.overdue import with_overdue
@@ -17,10 +21,12 @@ from plumtree_quic.store.overdue import with_overdue
 logger = logging.getLogger("plumtree_quic")
 
 
-def set_bookmark(store: MessageStore, offset: int, interest: Interest) -> None:
+def set_bookmark(
+    store: MessageStore, offset: int, readers: Sequence[SubscribeOptions], local: MemberKey
+) -> None:
     """Save `offset`, unless it has reached `store.head` (the end of the store).
 
-    If the store evicts later messages before the next start, those in `interest` count as lost.
+    If the store evicts later messages before the next start, those for `readers` count as lost.
     """
     if offset >= store.head:
         return
@@ -35,19 +41,29 @@ def set_bookmark(store: MessageStore, offset: int, interest: Interest) -> None:
         )
         return
     if (overdue := with_overdue(store)) is not None:
-        overdue.set_interest(BOOKMARK_NAME, interest)
+        patterns = tuple(pattern for each in readers for pattern in each.patterns)
+        own = tuple(pattern for each in readers if each.own for pattern in each.patterns)
+        overdue.set_interest(BOOKMARK_NAME, Interest(patterns, own, local))
 
 
-def pop_bookmark(store: MessageStore) -> int | None:
-    """Delete and return the last shutdown's bookmark, or return None if there is none."""
+def pop_bookmark(
+    store: MessageStore, backlogs: SavedBacklogs | None
+) -> tuple[int | None, SavedBacklogs | None]:
+    """Delete and return the last shutdown's bookmark, with the `backlogs` if they belong to it.
+
+    The offsets skip what has expired. The store has reported any of that which a reader needed.
+    """
     try:
         reader = store.reader(BOOKMARK_NAME)
     except StoreError:
-        return None
-    offset = reader.start
+        return None, None
     overdue = with_overdue(store)
-    if overdue and BOOKMARK_NAME in overdue.interests and BOOKMARK_NAME not in overdue.last_lost:
-        # No subscriber needed the messages that have expired, so none should hear of a gap.
-        offset = max(offset, overdue.expired_below)
+    floor = overdue.expired_below if overdue and BOOKMARK_NAME in overdue.interests else 0
     store.forget_reader(BOOKMARK_NAME)
-    return None if reader.is_new else offset
+    if reader.is_new:
+        return None, None
+    bookmark = max(reader.start, floor)
+    if backlogs is None or backlogs.bookmark != reader.start:
+        return bookmark, None  # otherwise, an older release has run since, and has read them
+    entries = tuple(each._replace(start=max(each.start, floor)) for each in backlogs.backlogs)
+    return bookmark, SavedBacklogs(bookmark, max(backlogs.offset, floor), entries)

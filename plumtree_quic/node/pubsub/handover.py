@@ -18,6 +18,7 @@ import attrs
 from plumtree_quic import structs
 from plumtree_quic.api.failures import Failures
 from plumtree_quic.api.message import Message
+from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.driver.past_epochs import with_outbox
 from plumtree_quic.errors import NotAllowed, WireError
 from plumtree_quic.ids import member_key
@@ -178,6 +179,10 @@ class Handover:
             end, spanning = self._end_of(last, self._delivery.next_offset_of(last))
             if (unfinished := self._describe(reader, messages, end, spanning)).counts:
                 self._iterators.append(unfinished)
+
+    def iterator_options(self) -> list[SubscribeOptions]:
+        """Return the options of the iterators and clients that have a backlog."""
+        return [each.reader.options for each in self._iterators]
 
     # --- subscribers ------------------------------------------------------------------------------
 

@@ -71,8 +71,9 @@ class Reader:
 def _topics_digest(options: SubscribeOptions) -> bytes:
     if options.resume_id:
         return digest_of(f"client {options.uid} {options.resume_id}")
-    topics = (options.topic,) if isinstance(options.topic, str) else options.topic or ("**",)
-    names = sorted((str(each), isinstance(each, Topic) and "*" in each) for each in topics)
+    names = sorted(
+        (str(each), isinstance(each, Topic) and "*" in each) for each in options.patterns
+    )
     return digest_of(repr(names))
 
 

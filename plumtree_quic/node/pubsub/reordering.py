@@ -20,7 +20,7 @@ import attrs
 
 from plumtree_quic import structs
 from plumtree_quic.api.subscribe import SubscribeOptions
-from plumtree_quic.driver.backlog import Backlog
+from plumtree_quic.driver.missed import MissedMessages
 from plumtree_quic.driver.streams import Streams
 from plumtree_quic.ids import MemberKey, member_key
 from plumtree_quic.intervals import Intervals
@@ -94,7 +94,7 @@ class Reordering:
 
     _local_key: MemberKey
     _streams: Streams
-    _backlog: Backlog
+    _missed: MissedMessages
     _subscriptions: SubscriptionRegistry
     _keyless: Callable[[], Iterable[StoredBundle]]
     _sort_until: int
@@ -156,7 +156,7 @@ class Reordering:
 
     def on_links_changed(self) -> None:
         """Begin a catch-up if a new link is the only one, or leads to an absent member."""
-        links = self._backlog.links()
+        links = self._missed.links()
         new_peers = [peer for peer, up_at in links.items() if up_at > self._link_up_at]
         if not new_peers:
             return
@@ -231,7 +231,7 @@ class Reordering:
 
     @property
     def _is_returning(self) -> bool:
-        return self._has_been_away or self._backlog.has_predecessor
+        return self._has_been_away or self._missed.has_predecessor
 
     def _must_hold(self, subscription: Subscription, origin: MemberKey) -> bool:
         if self._has_unsorted_ahead(subscription):
@@ -289,11 +289,11 @@ class Reordering:
                 timer.cancel()
 
     def _update_progress(self, now: float) -> None:
-        backlog = self._backlog
-        self._pending_streams = backlog.pending_streams()
-        if backlog.is_paused:
+        missed = self._missed
+        self._pending_streams = missed.pending_streams()
+        if missed.is_paused:
             self._pulled_at = now
-        is_fetching = self._pending_streams or backlog.is_paused or backlog.is_syncing(now)
+        is_fetching = self._pending_streams or missed.is_paused or missed.is_syncing(now)
         if is_fetching and self._catching_up_until > -inf:
             self._catching_up_until = now + GIVE_UP_S
         elif now >= self._catching_up_until:
@@ -327,11 +327,11 @@ class Reordering:
                 continue
             # The end of an earlier epoch leaves no gap, and neither does a whole one.
             may_follow_others = epoch > floor_epoch and self._is_returning
-            if may_follow_others and self._backlog.expects_earlier(origin, floor_epoch, epoch, now):
+            if may_follow_others and self._missed.expects_earlier(origin, floor_epoch, epoch, now):
                 return (epoch, 0)
             start = floor_seq + 1 if epoch == floor_epoch else 1
             large = publisher.large.get(epoch) or Intervals()
-            seq = self._backlog.first_missing((origin, epoch), start, large, now)
+            seq = self._missed.first_missing((origin, epoch), start, large, now)
             if seq <= self._streams.highest_seen((origin, epoch)):
                 return (epoch, seq)
         return END

@@ -125,7 +125,9 @@ async def test_running_subscriber_can_publish_and_ack_during_close(node, tmp_pat
         await client.broadcast(b"", "done")
         await message.ack()
 
-    client.subscriber("a", handle_async if "async" in shape else handle, ack="manual", own=True)
+    client.subscriber(
+        "a", handle_async if "async" in shape else handle, ack="manual", name="jobs", own=True
+    )
     async with node.subscribe("done", own=True) as done:
         await call(client, "broadcast_many", [b"first", b"second"], "a")
         await until(entered.is_set)
@@ -136,7 +138,10 @@ async def test_running_subscriber_can_publish_and_ack_during_close(node, tmp_pat
         may_return.set()
         await closed
         await read(done)
-    async with AsyncClient(tmp_path) as other, other.subscribe("a", ack="manual") as remaining:
+    async with (
+        AsyncClient(tmp_path) as other,
+        other.subscribe("a", ack="manual", name="jobs") as remaining,
+    ):
         assert (await read(remaining)).payload == b"second"
 
 

@@ -118,7 +118,7 @@ def test_gunicorn_preloads_an_app_that_applies_gevent_patches(tmp_path):
 
 @pytest.mark.parametrize("patch", ["", "from gevent import monkey; monkey.patch_all()"])
 def test_gunicorn_master_leaves_a_durable_name_to_its_workers(tmp_path, patch):
-    source = patch + SERVICE.replace("own=True", 'own=True, ack="manual"')
+    source = patch + SERVICE.replace("own=True", 'own=True, ack="manual", name="jobs"')
     source += "\nopen('master', 'w').write(str(os.getpid())); import time; time.sleep(1)"
     command = "gunicorn -w 1 -k gevent --preload app:app"
     with hosted(tmp_path, command, source, store=MemoryStore()) as server:

@@ -265,7 +265,7 @@ def test_web_test_client_can_rerun_the_lifespan(environ, pki, tmp_path, store):
     def price(_request):
         return b"4.20"
 
-    @shop.subscriber("orders", own=True, ack="manual")
+    @shop.subscriber("orders", own=True, ack="manual", name="jobs")
     async def handle_order(message):
         received.append(message.payload)
         await message.ack()

@@ -52,7 +52,7 @@ async def test_subscriber_can_publish_request_and_ack_during_shutdown(kind, orde
         for run in range(2):
             shop = net.node("shop", store=store)
             function = bill if kind == "async" else bill_in_thread
-            shop.subscriber("orders", function, ack="manual", order=order)
+            shop.subscriber("orders", function, ack="manual", name="jobs", order=order)
             async with shop:
                 await shop.ready()
                 await net.converged()
@@ -77,7 +77,7 @@ async def test_backlog_exceeding_the_timeout_stops_between_two_calls(caplog):
     async with cluster(1) as net:
         for run in range(2):
             shop = net.node("shop", store=store)
-            shop.subscriber("orders", bill, ack="manual")
+            shop.subscriber("orders", bill, ack="manual", name="jobs")
             async with shop:
                 if run == 0:
                     await net.converged()

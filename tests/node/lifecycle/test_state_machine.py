@@ -127,7 +127,7 @@ class Lifecycle(RuleBasedStateMachine):
             await self.call(run, given.payload.decode().split())
             return b""
 
-        run.node.subscriber("orders", bill, ack="manual")
+        run.node.subscriber("orders", bill, ack="manual", name="jobs")
         run.node.handler("work", handle, concurrency=2)
         run.node.subscriber(run.stop_topic, stop)
         run.node.handler("stop", stop)

@@ -50,7 +50,7 @@ async def test_headers_survive_the_store(pki, tmp_path, durable):
     async with node(pki, "a", LARGE, store=store) as a:
         await a.broadcast(b"small", headers=JSON)
         await a.broadcast(bytes(150_000), headers=JSON)
-        async with a.subscribe(own=True, since=0, ack="manual") as messages:
+        async with a.subscribe(own=True, since=0, ack="manual", name="jobs") as messages:
             assert [each.headers for each in await collect(messages, 2)] == [JSON, JSON]
 
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from plumtree_quic import Gap, LocalProtocolError, MemoryStore, PlumtreeConfig
+from plumtree_quic import Gap, MemoryStore, PlumtreeConfig
 from plumtree_quic.testing import cluster, run_in_virtual_time
 
 pytestmark = pytest.mark.slow
@@ -162,8 +162,11 @@ def test_gap_is_reported_even_if_its_publisher_is_forgotten_during_the_wait():
     run(scenario, None)
 
 
-@pytest.mark.parametrize("retention_s", [RETENTION_S, 5 * FORGOTTEN_S])
-def test_gap_that_was_open_at_a_crash_is_reported_after_a_long_outage(retention_s):
+@pytest.mark.parametrize(
+    ("retention_s", "closed_s"),
+    [(RETENTION_S, 0), (RETENTION_S, FORGOTTEN_S), (5 * FORGOTTEN_S, 0)],
+)
+def test_gap_that_was_open_at_a_crash_is_reported_after_a_long_outage(retention_s, closed_s):
     options = {"order": "fifo", "ack": "manual", "name": "reader"}
 
     async def scenario(outage):
@@ -180,19 +183,18 @@ def test_gap_that_was_open_at_a_crash_is_reported_after_a_long_outage(retention_
         outage.net.crash("reader")
         await outage.stop("api", down_s=FORGOTTEN_S)
         await outage.start("api", "reader")
+        await asyncio.sleep(closed_s)
         events = outage.nodes["reader"].subscribe("events", **options)
-        if retention_s < FORGOTTEN_S:
-            with pytest.raises(LocalProtocolError, match="evicted"):
-                await anext(events)
-        else:
-            gap = await anext(events)
-            assert (gap.first, gap.last) == (2, 3)
-            assert (await anext(events)).seq == 4
+        gap = await anext(events)
+        assert (gap.first, gap.last) == (2, 3)
+        assert (await anext(events)).seq == 4
 
     run(scenario, MemoryStore(retention_s=retention_s))
 
 
-def test_health_blames_the_subscriber_only_for_messages_that_it_has_been_given():
+def test_health_blames_the_subscriber_only_for_messages_that_it_has_been_given(monkeypatch):
+    monkeypatch.setattr("plumtree_quic.node.pubsub.unacked.MAX_OVERDUE_S", 0)  # only the retention
+
     async def scenario(outage):
         await outage.start("reader", "api")
         await outage.stop("reader")

@@ -16,6 +16,7 @@ from plumtree_quic.node.pubsub import reassembly, subscription
 from plumtree_quic.node.pubsub.bookmark import set_bookmark
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.store.contract import Committed
+from plumtree_quic.store.interest import Interest
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.nodes import RecordingDelegate
@@ -258,7 +259,8 @@ async def test_key_that_is_too_late_for_a_large_message_does_not_stall_a_resumed
         await publisher.broadcast(b"", "news")
         await asyncio.sleep(1)
         await reader.shutdown()
-        set_bookmark(store, 1)  # as after a shutdown under load; the group then reads the store
+        # As after a shutdown under load. The group then reads the store.
+        set_bookmark(store, 1, Interest(("pay.eu",)))
         reader = net.node("r", store=store)
         reader.subscriber("pay.eu", handle, group="workers", replicas="/node/*")
         await reader.start()

@@ -7,11 +7,11 @@ import time
 
 import attrs
 import pytest
+from plumtree_quic.driver.backlog import Backlog
 
 from plumtree_quic import AsyncClient, MemoryStore, NodeId, PlumtreeConfig, wire
 from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.client.protocol.subscription_queue import SubscriptionQueue
-from plumtree_quic.driver.backlog import Backlog
 from plumtree_quic.messages.broadcast import Gossip
 from plumtree_quic.messages.keys import KeyReply, RelayedGrant
 from plumtree_quic.node.pubsub.reordering import GIVE_UP_S

@@ -111,8 +111,8 @@ async def test_unfinished_message_survives_a_crash_only_on_disk_with_manual_ack(
     reader, ack, expected
 ):
     async with cluster(2) as net:
-        await reader.start(net, work_s=3600, ack=ack)
+        await reader.start(net, work_s=3600, ack=ack, name="jobs")
         await publish(net, b"unfinished")
         await reader.stop(net, crashes=True)
-        await reader.start(net, ack=ack)
+        await reader.start(net, ack=ack, name="jobs")
         assert reader.finished == expected

@@ -91,7 +91,7 @@ async def test_full_subscription_does_not_block_the_node(pki):
     [
         ({"when_full": "wait"}, "this node has none: pass store="),
         ({"since": 0}, "this node has none"),
-        ({"ack": "manual"}, "this node has none"),
+        ({"ack": "manual", "name": "jobs"}, "this node has none"),
         ({"when_full": "drop_oldest", "order": "fifo"}, 'order="fifo" cannot drop messages'),
         ({"on_gap": print, "order": "fifo"}, "which yields a Gap"),
         ({"on_gap": "clear"}, "on_gap is 'clear': must be a function"),

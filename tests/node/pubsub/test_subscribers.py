@@ -476,7 +476,7 @@ async def test_wrapped_async_callback_gets_an_awaitable_ack(pki):
         await waits[0]
 
     async with node(pki, "a", store=MemoryStore()) as a:
-        a.subscriber("orders", lambda message: handle(message), own=True, ack="manual")
+        a.subscriber("orders", lambda message: handle(message), own=True, ack="manual", name="jobs")
         await a.broadcast(b"", "orders")
         await until(lambda: waits)
         assert not isinstance(waits[0], AlreadyDone)

@@ -175,7 +175,8 @@ async def test_dead_letter_that_a_stopping_node_rejects_is_reported():
 async def test_drained_node_dead_letters_what_it_would_otherwise_lose(ack, letter_count, size):
     async with cluster(1) as net:
         letters = net[0].subscribe("failed")
-        options = {"concurrency": 3, "dead_letter": "failed", "ack": ack, "store": MemoryStore()}
+        options = {"concurrency": 3, "dead_letter": "failed", "store": MemoryStore()}
+        options |= {"ack": ack, "name": "jobs"}
         async with worker(net, fail_late, **options) as (node, losses):
             await node.drain()
             await net[0].broadcast(bytes(size), "orders")
@@ -193,17 +194,23 @@ async def test_drained_node_dead_letters_what_it_would_otherwise_lose(ack, lette
 async def test_unacknowledged_message_is_redelivered_and_not_reported(function, options):
     async with cluster(1) as net:
         store = MemoryStore()
-        async with worker(net, function, store=store, ack="manual", **options) as (_, losses):
+        async with worker(net, function, store=store, ack="manual", name="jobs", **options) as (
+            _,
+            losses,
+        ):
             pass
         async with net.node("worker", store=store) as node:
-            messages = await take_all(node.subscribe("orders", ack="manual"))
+            messages = await take_all(node.subscribe("orders", ack="manual", name="jobs"))
         assert ([each.payload for each in messages], losses) == (PAYLOADS, {})
 
 
 @virtual
 async def test_message_that_is_given_up_and_acknowledged_is_reported():
     async with cluster(1) as net:
-        async with worker(net, give_up, store=MemoryStore(), ack="manual") as (_, losses):
+        async with worker(net, give_up, store=MemoryStore(), ack="manual", name="jobs") as (
+            _,
+            losses,
+        ):
             pass
         assert losses == {"messages_failed": 3}
 

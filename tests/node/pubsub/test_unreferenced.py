@@ -13,7 +13,13 @@ from tests.node.test_arguments import options
 from tests.rigs import inside
 from tests.rigs.waiting import WAIT_S, until
 
-KINDS = [{}, {"order": "fifo"}, {"since": 0}, {"ack": "manual"}, {"order": "fifo", "since": 0}]
+KINDS = [
+    {},
+    {"order": "fifo"},
+    {"since": 0},
+    {"ack": "manual", "name": "jobs"},
+    {"order": "fifo", "since": 0},
+]
 
 
 @pytest.fixture

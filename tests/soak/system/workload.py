@@ -399,7 +399,7 @@ class Workload:
             process.call_factor = next(self._call_factors)
             node.subscriber(ORDERS, handle, concurrency=plan.concurrency, **options)
         elif process.name == "reader-2":
-            options["ack"] = "manual" if "acks" in plan else "auto"
+            options |= {"ack": "manual" if "acks" in plan else "auto", "name": "subscriber"}
             node.subscriber(ORDERS, handle, concurrency=READER_CONCURRENCY, **options)
         elif process.role == "witness":
             witness = self._record if "threads" in plan else self._witness
@@ -417,7 +417,7 @@ class Workload:
     def _subscribe(self, process, node):
         if process.name != "reader-1":
             return
-        options = {"ack": "manual" if "acks" in self._plan else "auto"}
+        options = {"ack": "manual" if "acks" in self._plan else "auto", "name": "iterator"}
         if "fifo" in self._plan:
             options["order"] = "fifo"
         else:

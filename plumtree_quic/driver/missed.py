@@ -19,7 +19,7 @@ OFFER_TIMEOUT_S = 2 * SYNC_GRACE_S
 
 
 @attrs.define(eq=False, repr=False)
-class Backlog:
+class MissedMessages:
     """The messages that a started driver has missed, and its progress in fetching them."""
 
     _driver: "Driver"
@@ -32,7 +32,8 @@ class Backlog:
     @property
     def is_paused(self) -> bool:
         """Whether the node itself is the reason why no missed message arrives."""
-        return self.has_predecessor and not self._driver.core.broadcasts.baseline.is_set
+        is_joining = self.has_predecessor and not self._driver.core.broadcasts.baseline.is_set
+        return is_joining or self._driver.backlog_gate.is_catch_up_paused
 
     def is_syncing(self, now: float) -> bool:
         """Return whether a new link's peer has yet to say which messages it offers."""
