@@ -8,6 +8,7 @@ from contextlib import closing
 import pytest
 
 from plumtree_quic import MemoryStore, SqliteStore, StoreError, Topic
+from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.node.pubsub.bookmark import pop_bookmark, set_bookmark
 from plumtree_quic.store import memory
 from plumtree_quic.store.contract import ACKED_RUNS_MAX, BOOKMARK_NAME, READERS_MAX
@@ -178,27 +179,34 @@ def test_acknowledged_ranges_do_not_grow_with_the_overdue_messages(rig):
     assert rig.stat("overdue_messages") == ACKED_RUNS_MAX + 499
 
 
+def bookmark_orders(store):
+    options = SubscribeOptions.parse(
+        topic=ORDERS.patterns, own=False, order=None, since=None, ack="auto", name=None
+    )
+    set_bookmark(store, 1, [options], ORDERS.local)
+
+
 def test_bookmark_takes_no_name(rig):
     store = rig.open()
     rig.put("orders.eu")
-    set_bookmark(store, 1, ORDERS)
+    bookmark_orders(store)
     for number in range(READERS_MAX):
         store.reader(f"r{number}")
-    assert pop_bookmark(store) == 1
-    set_bookmark(store, 1, ORDERS)
-    assert pop_bookmark(rig.open()) == 1
+    assert pop_bookmark(store, None) == (1, None)
+    bookmark_orders(store)
+    assert pop_bookmark(rig.open(), None) == (1, None)
     with pytest.raises(StoreError, match="reserved"):
         subscription_key(store, BOOKMARK_NAME, None)
 
 
-@pytest.mark.parametrize(("topic", "lost", "offset"), [("orders.eu", 1, 1), ("news", 0, 3)])
-def test_bookmark_keeps_nothing_and_counts_only_its_topics(rig, topic, lost, offset):
+@pytest.mark.parametrize(("topic", "lost"), [("orders.eu", 1), ("news", 0)])
+def test_bookmark_keeps_nothing_and_counts_only_its_topics(rig, topic, lost):
     store = rig.open()
     rig.put("news", topic)
-    set_bookmark(store, 1, ORDERS)
+    bookmark_orders(store)
     rig.open(EXPIRED_MS)
     assert (rig.offsets(), rig.stat("unacked_evicted")) == ([], lost)
-    assert pop_bookmark(store) == offset
+    assert pop_bookmark(store, None) == (3, None)
 
 
 def test_number_of_messages_is_not_limited_by_default(rig):

@@ -47,12 +47,14 @@ def set_bookmark(
 
 
 def pop_bookmark(
-    store: MessageStore, backlogs: SavedBacklogs | None
+    store: MessageStore | None, backlogs: SavedBacklogs | None
 ) -> tuple[int | None, SavedBacklogs | None]:
     """Delete and return the last shutdown's bookmark, with the `backlogs` if they belong to it.
 
     The offsets skip what has expired. The store has reported any of that which a reader needed.
     """
+    if store is None or store.head == 1:
+        return None, None
     try:
         reader = store.reader(BOOKMARK_NAME)
     except StoreError:

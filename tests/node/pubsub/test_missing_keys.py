@@ -11,12 +11,12 @@ from plumtree_quic.driver.auth.sealer import MAX_SINGLE_TOPIC_KEYS
 from plumtree_quic.driver.drain import FULL_COVERAGE_TIMEOUT_S
 from plumtree_quic.driver.private.key_client import KEY_GRACE_S
 from plumtree_quic.errors import LocalProtocolError
+from plumtree_quic.ids import MemberKey
 from plumtree_quic.messages.keys import KeyReply, RelayedGrant
 from plumtree_quic.node.pubsub import reassembly, subscription
 from plumtree_quic.node.pubsub.bookmark import set_bookmark
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.store.contract import Committed
-from plumtree_quic.store.interest import Interest
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.nodes import RecordingDelegate
@@ -260,7 +260,7 @@ async def test_key_that_is_too_late_for_a_large_message_does_not_stall_a_resumed
         await asyncio.sleep(1)
         await reader.shutdown()
         # As after a shutdown under load. The group then reads the store.
-        set_bookmark(store, 1, Interest(("pay.eu",)))
+        set_bookmark(store, 1, [], MemberKey(b""))
         reader = net.node("r", store=store)
         reader.subscriber("pay.eu", handle, group="workers", replicas="/node/*")
         await reader.start()

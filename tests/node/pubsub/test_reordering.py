@@ -7,11 +7,11 @@ import time
 
 import attrs
 import pytest
-from plumtree_quic.driver.backlog import Backlog
 
 from plumtree_quic import AsyncClient, MemoryStore, NodeId, PlumtreeConfig, wire
 from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.client.protocol.subscription_queue import SubscriptionQueue
+from plumtree_quic.driver.missed import MissedMessages
 from plumtree_quic.messages.broadcast import Gossip
 from plumtree_quic.messages.keys import KeyReply, RelayedGrant
 from plumtree_quic.node.pubsub.reordering import GIVE_UP_S
@@ -284,7 +284,7 @@ def push(gaps, cached):
 async def test_paused_catch_up_is_not_over(monkeypatch):
     async with catching_up() as gaps:
         prices = gaps.reader.subscribe(TOPIC)
-        monkeypatch.setattr(Backlog, "is_paused", True)
+        monkeypatch.setattr(MissedMessages, "is_paused", True)
         await gaps.publish()
         await asyncio.sleep(3 * GIVE_UP_S)
         assert prices.pending == 0
@@ -351,7 +351,9 @@ def test_client_sends_only_an_explicit_order(order):
 async def test_clients_subscription_has_the_default_order(
     pki, tmp_path, monkeypatch, order, expected
 ):
-    monkeypatch.setattr(Backlog, "is_paused", True)  # so that a slow machine does not give up
+    monkeypatch.setattr(
+        MissedMessages, "is_paused", True
+    )  # or a slow machine could give up
     async with (
         serving(pki, tmp_path) as node,
         nodes.node(pki, "web") as web,

@@ -75,6 +75,9 @@ async def test_rejected_signers_unacked_messages_are_not_redelivered(tmp_path, h
 @pytest.mark.slow
 @pytest.mark.threat("revocation")
 async def test_overdue_messages_of_a_revoked_signer_are_withheld_after_its_cache_entry(tmp_path):
+    """A signer is revoked after its unacknowledged messages have outlived the store's retention.
+    They are not redelivered.
+    """
     site = Site(tmp_path, "worker", "stolen", "honest")
     async with worker_with_backlog(site):
         pass
