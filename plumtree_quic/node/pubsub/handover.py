@@ -253,7 +253,7 @@ class Handover:
     # --- to the peers -----------------------------------------------------------------------------
 
     def send(self, held_from: Mapping[StreamKey, int], *, has_never_run: bool) -> None:
-        """Tell the neighbors where this node stops. `held_from` is as in `make_checkpoint`."""
+        """Tell the neighbors where this node stops. `held_from` lowers its positions."""
         if self._is_durable:
             return  # the store knows better
         streams = self._delivery.streams
