@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from math import inf
+from typing import Any
 
 import attrs
 
@@ -32,7 +33,7 @@ from plumtree_quic.messages.absences import (
 )
 from plumtree_quic.node.pubsub.catchup import PAGE_BYTES
 from plumtree_quic.node.pubsub.delivery import Delivery
-from plumtree_quic.node.pubsub.readers import Reader
+from plumtree_quic.node.pubsub.readers import Ranges, Reader
 from plumtree_quic.node.pubsub.subscription import (
     AnySubscription,
     buffered_messages,
@@ -45,9 +46,6 @@ from plumtree_quic.wire.values import MAX_ITEMS
 logger = logging.getLogger("plumtree_quic")
 
 _VALUE_NAME = "backlogs"
-# An iterator whose task is canceled this shortly before the stop still counts as open. That is how
-# an application stops its reader, or unwinds `async with node, node.subscribe(...)`.
-CANCEL_GRACE_S = 1.0
 
 
 def pop_backlogs(values: dict[str, bytes]) -> SavedBacklogs | None:
@@ -98,12 +96,14 @@ class Handover:
     _failures: Failures
     _has_instance_name: bool
     _stopping_at: float = inf
-    # Iterators that were closed by a cancellation, and when.
-    _canceled: list[tuple[float, AnySubscription]] = attrs.field(factory=list)
+    # Iterators that a cancellation has closed. They count as open if it goes on to stop the node,
+    # as it does when it unwinds `async with node, node.subscribe(...)`.
+    _canceled: list[tuple[asyncio.Task[Any], AnySubscription]] = attrs.field(factory=list)
     # Iterators that closed during the stop, each with a subscription that took over from it.
     _replacements: dict[AnySubscription, AnySubscription] = attrs.field(factory=dict)
     # The store offset at which each subscriber closed, and the large messages that span it.
     _ends: dict[AnySubscription, tuple[int, list[Unread]]] = attrs.field(factory=dict)
+    _outstanding: Ranges = attrs.field(factory=dict)
     _held: dict[AnySubscription, list[Message]] = attrs.field(factory=dict)
     _first_missed: dict[StreamKey, int] | None = None
     _subscribers: list[_Unfinished] = attrs.field(factory=list)
@@ -128,13 +128,14 @@ class Handover:
             return
         if self._stopping_at < inf:
             self._replace(subscription, reader)
-        elif is_canceled and subscription.pending:
-            self._canceled.append((time.monotonic(), subscription))
+        elif is_canceled and subscription.pending and (task := asyncio.current_task()):
+            self._canceled.append((task, subscription))
 
     def expire_canceled(self) -> None:
-        """Release the canceled iterators that no stop has followed. Call this periodically."""
-        cutoff = time.monotonic() - CANCEL_GRACE_S
-        self._canceled = [each for each in self._canceled if each[0] >= cutoff]
+        """Release the iterators whose cancellation has ended. Call this periodically."""
+        self._canceled = [
+            (task, each) for task, each in self._canceled if task.cancelling() and not task.done()
+        ]
 
     def begin(self) -> None:
         """Start the shutdown. From now on, an iterator that closes keeps its backlog."""
@@ -204,6 +205,7 @@ class Handover:
         """Note where the subscribers close in each stream."""
         resumption = self._delivery.resumption
         self._first_missed = self._delivery.streams.first_missed(resumption.outage)
+        self._outstanding = self._delivery.streams.outstanding()
 
     def take(self, subscription: AnySubscription, messages: Sequence[Message]) -> bool:
         """Take a stopped subscriber's unstarted messages. Return False if it cannot resume."""
@@ -221,13 +223,14 @@ class Handover:
         counts: Counter[StreamKey] = Counter()
         # An iterator receives until the node has left. Like what a closed subscriber misses in that
         # time, those messages are no backlog to raise an alarm about.
-        cutoff = self._stopping_at if reader.options.subscriber is None else inf
+        is_subscriber = reader.options.subscriber is not None
+        cutoff = inf if is_subscriber else self._stopping_at
         for message in messages:
             stream = (member_key(message.origin), message.epoch)
             firsts[stream] = min(message.seq, firsts.get(stream, message.seq))
             counts[stream] += message.received_at < cutoff
         # A part of the previous process's backlog may still be on its way.
-        outstanding = self._delivery.streams.outstanding()
+        outstanding = self._outstanding if is_subscriber else self._delivery.streams.outstanding()
         ends = self._delivery.streams.last_seen()
         for each in reader.backlog.unread if reader.backlog is not None else ():
             seqs = outstanding.get(each.stream)
@@ -272,11 +275,7 @@ class Handover:
         """Return what fits in a frame, without the messages that this node has published."""
         local_key = self._delivery.local_key
         resumption = self._delivery.resumption
-        candidates = [
-            attrs.evolve(each, message_count=resumption.unreported(each))
-            for each in resumption.unclaimed
-            if resumption.saved is None
-        ]
+        candidates = [self._extend(each) for each in resumption.unclaimed if not resumption.saved]
         for each in (*self._subscribers, *self._iterators):
             counts = {key: count for key, count in each.counts.items() if key[0] != local_key}
             if unread := [entry for entry in each.unread if entry.stream in counts]:
@@ -290,6 +289,22 @@ class Handover:
                 count = 0 if self._has_instance_name else backlog.message_count
                 backlogs.append(attrs.evolve(backlog, message_count=count))
         return backlogs
+
+    def _extend(self, unclaimed: Backlog) -> Backlog:
+        """Add all that this process has received to a backlog whose subscription never opened."""
+        streams = self._delivery.streams
+        firsts = streams.first_after_baseline()
+        lasts = streams.last_seen()
+        for each in unclaimed.unread:
+            firsts[each.stream] = each.first
+            lasts[each.stream] = max(each.last, lasts.get(each.stream, 0))
+        unread = tuple(
+            Unread(key, first, lasts[key])
+            for key, first in firsts.items()
+            if first <= lasts[key] and key[0] != self._delivery.local_key
+        )
+        count = self._delivery.resumption.unreported(unclaimed)
+        return attrs.evolve(unclaimed, message_count=count, unread=unread)
 
     # --- to the store -----------------------------------------------------------------------------
 

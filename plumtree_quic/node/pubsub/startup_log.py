@@ -95,6 +95,10 @@ class StartupLog:
             # Only a bundle's body says how its messages are divided among several topics.
             missed[key] += math.ceil(count / (len(topics) or 1))
 
+    def totals(self) -> tuple[int, int]:
+        """Return upper bounds on the messages and bytes that `replay` delivers."""
+        return sum(len(entry.messages) for entry in self._entries), self._size
+
     def missed_by(self, subscription: AnySubscription) -> int:
         """Return about how many messages a subscription lacks even after `replay`."""
         missed = self._missed.items()

@@ -97,6 +97,24 @@ async def test_backlog_survives_one_deploy_after_another(storage):
         assert not shop.alarms
 
 
+@pytest.mark.parametrize("uptime_s", [0, 0.1, 0.2, 0.3, 0.5, 1.2, 1.5])
+@virtual
+async def test_second_stop_while_the_backlog_is_on_its_way_loses_nothing(uptime_s):
+    async with cluster(2, config=CONFIG) as net:
+        net.delay(0.05)
+        shop = Shop(net)
+        await shop.leave_backlog(shop.index, shop.mail)
+        await net[0].broadcast(b"missed", "orders")
+        await shop.start(shop.index, shop.mail)
+        await asyncio.sleep(uptime_s)
+        await shop.stop()
+        await net[0].broadcast(b"later", "orders")
+        await shop.start(shop.index, shop.mail)
+        await asyncio.sleep(60)
+        assert shop.indexed == shop.mailed == [*ORDERS, b"missed", b"later"]
+        assert not shop.alarms
+
+
 @storages
 @virtual
 async def test_backlog_includes_large_messages(storage):
@@ -236,7 +254,7 @@ async def read(shop, node):
 
 
 @storages
-@pytest.mark.parametrize("cancel_at", ["before", "during", "after"])
+@pytest.mark.parametrize("cancel_at", ["during", "after"])
 @pytest.mark.parametrize("delay_s", [0, 5])
 @virtual
 async def test_iterator_resumes_at_its_first_unread_message(storage, cancel_at, delay_s):
@@ -247,9 +265,6 @@ async def test_iterator_resumes_at_its_first_unread_message(storage, cancel_at, 
         await asyncio.sleep(5)
         await net[0].broadcast_many(ORDERS, "orders")
         await asyncio.sleep(2.02)
-        if cancel_at == "before":
-            reading.cancel()
-            await asyncio.wait([reading])
         stopping = asyncio.create_task(shop.stop())
         if cancel_at == "during":
             await asyncio.sleep(0)
@@ -263,6 +278,50 @@ async def test_iterator_resumes_at_its_first_unread_message(storage, cancel_at, 
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(read(shop, shop.node), 60)
         assert shop.indexed == shop.mailed == [*ORDERS, b"missed"]
+        assert not shop.alarms
+
+
+@pytest.mark.parametrize("stops_node", [False, True])
+@virtual
+async def test_canceled_iterator_resumes_only_if_the_cancellation_stops_its_node(stops_node):
+    async def run(timeout_s):
+        async with shop.create() as node:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await read(shop, node)
+
+    async with cluster(2, config=CONFIG) as net:
+        shop = Shop(net)
+        running = asyncio.create_task(run(None if stops_node else 7.1))
+        await asyncio.sleep(5)
+        await net[0].broadcast_many(ORDERS, "orders")
+        await asyncio.sleep(2.1)
+        if stops_node:
+            running.cancel()
+        await asyncio.wait([running])
+        read_count = len(shop.indexed)
+        await run(60)
+        assert shop.indexed == (ORDERS if stops_node else ORDERS[:read_count])
+        assert not shop.alarms
+
+
+@virtual
+async def test_late_iterator_survives_a_replay_beyond_its_buffer_and_a_process_without_it():
+    async with cluster(2, config=CONFIG) as net:
+        shop = Shop(net)
+        async with shop.create() as node:
+            first = node.subscribe("orders", buffer=4)
+            await asyncio.sleep(5)
+            await net[0].broadcast(ORDERS[0], "orders")
+            await asyncio.sleep(1)
+        assert first.pending == 1
+        await net[0].broadcast_many(ORDERS[1:], "orders")
+        async with shop.create():
+            await asyncio.sleep(8)
+        async with shop.create() as node:
+            await asyncio.sleep(5)
+            async with node.subscribe("orders", buffer=4) as orders, asyncio.timeout(5):
+                assert [(await anext(orders)).payload for _ in ORDERS] == ORDERS
         assert not shop.alarms
 
 

@@ -351,9 +351,7 @@ def test_client_sends_only_an_explicit_order(order):
 async def test_clients_subscription_has_the_default_order(
     pki, tmp_path, monkeypatch, order, expected
 ):
-    monkeypatch.setattr(
-        MissedMessages, "is_paused", True
-    )  # or a slow machine could give up
+    monkeypatch.setattr(MissedMessages, "is_paused", True)  # or a slow machine could give up
     async with (
         serving(pki, tmp_path) as node,
         nodes.node(pki, "web") as web,

@@ -36,6 +36,9 @@ MAX_PASSED_ON = 32
 RETURN_WINDOW_S = 60.0
 # A replica that has run for less than this may have started together with the returning one.
 REPLACED_AFTER_S = 10.0
+# A process that stops this soon has not caught up. Unless it reports its own position, its
+# successor gets the earlier absence.
+SHORT_RUN_S = 5.0
 
 
 @structs.define(eq=False)
@@ -61,6 +64,10 @@ class _Absence:
     groups: dict[bytes, float] | None = None
     next_epoch: int = 0
     returned_at: float = inf
+
+    def is_short_run(self, now: float) -> bool:
+        """Return whether the member has only just returned."""
+        return 0 <= now - self.returned_at < SHORT_RUN_S
 
     def first_missed(self, key: StreamKey) -> int | None:
         """Return a stream's first missed message, or None if that is unknown."""
@@ -103,6 +110,11 @@ class Absences:
         self, member: MemberKey, epoch: int, since: float, groups: Collection[bytes], now: float
     ) -> None:
         """Record a member that has missed what arrived `since`, and is the last of `groups`."""
+        earlier = self._absences.get(member)
+        if earlier is not None and earlier.is_short_run(now) and earlier.next_epoch == epoch:
+            earlier.next_epoch = 0
+            earlier.returned_at = inf
+            return
         absence = self._open(member, epoch, now)
         streams = most_recent(self._streams.values(), MAX_POSITIONS)
         estimate = {each.key: each.first_received_since(since) for each in streams}
@@ -124,11 +136,16 @@ class Absences:
             absence.estimate = {}
             absence.ends = {each.stream: each.last for each in frame.positions}
             self._set_groups(absence, frame.groups)
+        elif known is not None and known is not absence and not known.next_epoch:
+            # The leave of a short run has arrived first, so `on_stopped` will not be called again.
+            absence.estimate = known.estimate
+            self._set_groups(absence, list(known.groups or ()))
 
     def on_alive(self, member: MemberKey, record: Record, now: float) -> None:
         """Record that a member is running."""
         if (absence := self._absences.get(member)) is not None:
-            if record.epoch > absence.epoch and not absence.next_epoch:
+            is_waiting = not absence.next_epoch or absence.is_short_run(now)
+            if record.epoch > max(absence.epoch, absence.next_epoch) and is_waiting:
                 absence.next_epoch = record.epoch
                 absence.returned_at = now
             elif record.epoch == absence.epoch and not absence.is_exact:
