@@ -12,7 +12,6 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from math import inf
-from typing import Any
 
 import attrs
 
@@ -46,6 +45,9 @@ from plumtree_quic.wire.values import MAX_ITEMS
 logger = logging.getLogger("plumtree_quic")
 
 _VALUE_NAME = "backlogs"
+# An iterator whose reader is canceled this shortly before the stop keeps its backlog. That is how a
+# service stops it. A script's timeout looks the same, so losing such a backlog raises no alarm.
+CANCEL_GRACE_S = 1.0
 
 
 def pop_backlogs(values: dict[str, bytes]) -> SavedBacklogs | None:
@@ -96,9 +98,8 @@ class Handover:
     _failures: Failures
     _has_instance_name: bool
     _stopping_at: float = inf
-    # Iterators that a cancellation has closed. They count as open if it goes on to stop the node,
-    # as it does when it unwinds `async with node, node.subscribe(...)`.
-    _canceled: list[tuple[asyncio.Task[Any], AnySubscription]] = attrs.field(factory=list)
+    # Iterators that were closed by a cancellation, and when.
+    _canceled: dict[AnySubscription, float] = attrs.field(factory=dict)
     # Iterators that closed during the stop, each with a subscription that took over from it.
     _replacements: dict[AnySubscription, AnySubscription] = attrs.field(factory=dict)
     # The store offset at which each subscriber closed, and the large messages that span it.
@@ -128,23 +129,24 @@ class Handover:
             return
         if self._stopping_at < inf:
             self._replace(subscription, reader)
-        elif is_canceled and subscription.pending and (task := asyncio.current_task()):
-            self._canceled.append((task, subscription))
+        elif is_canceled and subscription.pending:
+            self._canceled[subscription] = time.monotonic()
 
     def expire_canceled(self) -> None:
-        """Release the iterators whose cancellation has ended. Call this periodically."""
-        self._canceled = [
-            (task, each) for task, each in self._canceled if task.cancelling() and not task.done()
-        ]
+        """Release the canceled iterators that no stop has followed. Call this periodically."""
+        if self._stopping_at == inf:
+            cutoff = time.monotonic() - CANCEL_GRACE_S
+            self._canceled = {each: at for each, at in self._canceled.items() if at >= cutoff}
 
     def begin(self) -> None:
         """Start the shutdown. From now on, an iterator that closes keeps its backlog."""
-        self._stopping_at = min(self._stopping_at, time.monotonic())
+        if self._stopping_at < inf:
+            return
         self.expire_canceled()
-        for _, subscription in self._canceled:
+        self._stopping_at = time.monotonic()
+        for subscription in self._canceled:
             if (reader := self._delivery.resumption.readers.get(subscription)) is not None:
                 self._replace(subscription, reader)
-        self._canceled = []
 
     def _replace(self, subscription: AnySubscription, reader: Reader) -> None:
         def on_opened(replacement: AnySubscription) -> None:
@@ -178,7 +180,10 @@ class Handover:
                 continue
             messages += reordered_messages(last)
             end, spanning = self._end_of(last, self._delivery.next_offset_of(last))
-            if (unfinished := self._describe(reader, messages, end, spanning)).counts:
+            # An iterator receives until the node has left. Like what a closed subscriber misses in
+            # that time, those messages are no backlog to raise an alarm about.
+            cutoff = -inf if subscription in self._canceled else self._stopping_at
+            if (unfinished := self._describe(reader, messages, end, spanning, cutoff)).counts:
                 self._iterators.append(unfinished)
 
     def iterator_options(self) -> list[SubscribeOptions]:
@@ -217,14 +222,17 @@ class Handover:
         return True
 
     def _describe(
-        self, reader: Reader, messages: Iterable[Message], end: int, spanning: list[Unread]
+        self,
+        reader: Reader,
+        messages: Iterable[Message],
+        end: int,
+        spanning: list[Unread],
+        cutoff: float = inf,
     ) -> _Unfinished:
+        """Only the messages that arrived before `cutoff` count if they are lost."""
         firsts: dict[StreamKey, int] = {}
         counts: Counter[StreamKey] = Counter()
-        # An iterator receives until the node has left. Like what a closed subscriber misses in that
-        # time, those messages are no backlog to raise an alarm about.
         is_subscriber = reader.options.subscriber is not None
-        cutoff = inf if is_subscriber else self._stopping_at
         for message in messages:
             stream = (member_key(message.origin), message.epoch)
             firsts[stream] = min(message.seq, firsts.get(stream, message.seq))

@@ -254,7 +254,7 @@ async def read(shop, node):
 
 
 @storages
-@pytest.mark.parametrize("cancel_at", ["during", "after"])
+@pytest.mark.parametrize("cancel_at", ["before", "during", "after"])
 @pytest.mark.parametrize("delay_s", [0, 5])
 @virtual
 async def test_iterator_resumes_at_its_first_unread_message(storage, cancel_at, delay_s):
@@ -265,6 +265,9 @@ async def test_iterator_resumes_at_its_first_unread_message(storage, cancel_at, 
         await asyncio.sleep(5)
         await net[0].broadcast_many(ORDERS, "orders")
         await asyncio.sleep(2.02)
+        if cancel_at == "before":
+            reading.cancel()
+            await asyncio.wait([reading])
         stopping = asyncio.create_task(shop.stop())
         if cancel_at == "during":
             await asyncio.sleep(0)
@@ -281,27 +284,23 @@ async def test_iterator_resumes_at_its_first_unread_message(storage, cancel_at, 
         assert not shop.alarms
 
 
-@pytest.mark.parametrize("stops_node", [False, True])
 @virtual
-async def test_canceled_iterator_resumes_only_if_the_cancellation_stops_its_node(stops_node):
-    async def run(timeout_s):
+async def test_periodic_script_that_times_out_reads_no_old_message_and_raises_no_alarm():
+    async def run():
         async with shop.create() as node:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    await read(shop, node)
+                await asyncio.wait_for(read(shop, node), 7.1)
 
     async with cluster(2, config=CONFIG) as net:
         shop = Shop(net)
-        running = asyncio.create_task(run(None if stops_node else 7.1))
+        running = asyncio.create_task(run())
         await asyncio.sleep(5)
         await net[0].broadcast_many(ORDERS, "orders")
-        await asyncio.sleep(2.1)
-        if stops_node:
-            running.cancel()
-        await asyncio.wait([running])
+        await running
         read_count = len(shop.indexed)
-        await run(60)
-        assert shop.indexed == (ORDERS if stops_node else ORDERS[:read_count])
+        await asyncio.sleep(300)
+        await run()
+        assert len(shop.indexed) == read_count < len(ORDERS)
         assert not shop.alarms
 
 
