@@ -65,6 +65,7 @@ class Absence:
         positions: the messages that the member has missed. The next process gets only the streams
             that have any.
         groups: digests of the handlers of the member's groups that have had no other replica since.
+        must_copy: asks the receiver to fetch and cache the backlogs, which predate its join.
     """
 
     member: MemberKey
@@ -74,6 +75,7 @@ class Absence:
     positions: tuple[Unread, ...]
     backlogs: tuple[Backlog, ...] = ()
     groups: tuple[bytes, ...] = ()
+    must_copy: bool = False
 
 
 class SavedBacklog(NamedTuple):

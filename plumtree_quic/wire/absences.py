@@ -46,13 +46,14 @@ def encode_absence(frame: Absence) -> bytes:
             _unread_fields(frame.positions),
             [_backlog_fields(each) for each in frame.backlogs],
             frame.groups,
+            frame.must_copy,
         )
     )
 
 
 def decode_absence(body: bytes) -> Absence:
     """Decode an Absence, including its type."""
-    fields = unpack_array(body[1:], 7)
+    fields = unpack_array(body[1:], 8)
     backlogs = tuple(map(_read_backlog, read_array(fields[5], MAX_BACKLOGS)))
     if sum(len(each.unread) for each in backlogs) > MAX_BACKLOG_STREAMS:
         raise WireError("backlogs have too many streams")
@@ -64,6 +65,7 @@ def decode_absence(body: bytes) -> Absence:
         positions=_read_unread(fields[4], MAX_POSITIONS),
         backlogs=backlogs,
         groups=tuple(map(_read_digest, read_array(fields[6], MAX_ABSENCE_GROUPS))),
+        must_copy=read_flag(fields[7]),
     )
 
 

@@ -46,6 +46,30 @@ async def test_resubscribing_after_falling_behind_does_not_replay_again(
     assert seen.count(b"old") == 1
 
 
+async def test_ack_that_fails_because_the_node_has_stopped_is_no_loss(pki, tmp_path, caplog):
+    has_started, has_stopped = asyncio.Event(), asyncio.Event()
+
+    async def work(message):
+        has_started.set()
+        await has_stopped.wait()
+        await message.ack()
+
+    def outcomes():
+        return [each.outcome for each in caplog.records if hasattr(each, "outcome")]
+
+    async with nodes.node(pki, store=MemoryStore()) as node, AsyncClient(tmp_path) as client:
+        control = ControlServer(node, tmp_path)
+        await control.start()
+        client.subscriber("jobs", work, ack="manual", name="worker")
+        await until(lambda: list(inside.subscriptions(node)))
+        await node.broadcast(b"job", "jobs")
+        await has_started.wait()
+        await control.close()
+        has_stopped.set()
+        await until(outcomes)
+    assert outcomes() == ["unacknowledged"]
+
+
 async def test_message_can_be_acked_while_its_node_leaves(pki, tmp_path):
     """An ack cannot fail over, because only this node has the subscription's position."""
     store = MemoryStore()

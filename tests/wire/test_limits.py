@@ -75,7 +75,7 @@ def backlog(stream_count):
 
 
 def absence(backlogs, groups=()):
-    return sync(b"\x48" + pack(KEY_B, 1, 0, True, (), backlogs, groups))
+    return sync(b"\x48" + pack(KEY_B, 1, 0, True, (), backlogs, groups, False))
 
 
 LIMITS = {
@@ -142,7 +142,7 @@ LIMITS = {
     ),
     "positions in an absence": (
         512,
-        lambda n: sync(b"\x48" + pack(KEY_B, 1, 0, True, ((KEY_A, 1, 1, 1),) * n, (), ())),
+        lambda n: sync(b"\x48" + pack(KEY_B, 1, 0, True, ((KEY_A, 1, 1, 1),) * n, (), (), False)),
     ),
     "backlogs in an absence": (256, lambda n: absence((backlog(0),) * n)),
     "streams in the backlogs of an absence": (768, lambda n: absence((backlog(1), backlog(n - 1)))),

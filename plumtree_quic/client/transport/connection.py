@@ -460,7 +460,8 @@ class _Ack:
 
     @property
     def was_sent(self) -> bool:
-        return self._call is not None
+        # After a failed ack, the message is redelivered unless the node had stored the ack.
+        return self._call is not None and self._call.error is None
 
     def __call__(self) -> Awaitable[None]:
         return self._connection.driver.execute(self._start)

@@ -218,6 +218,37 @@ async def test_last_node_to_stop_reports_the_backlogs_that_it_was_keeping():
         assert last.alarms == {"messages_abandoned": len(ORDERS) - len(shop.indexed)}
 
 
+@pytest.mark.parametrize("repeats", [1, 100_000], ids=["small", "large"])
+@virtual
+async def test_backlog_outlasts_a_rolling_update_of_all_peers(repeats):
+    payloads = [each * (repeats if each == b"30" else 1) for each in ORDERS]
+
+    async def index(message):
+        await has_restarted.wait()
+        shop.indexed.append(message.payload)
+
+    has_restarted = asyncio.Event()
+    async with cluster(0, config=CONFIG) as net:
+        web, other, shop = (Shop(net, name=name) for name in ("web", "other", "shop"))
+        await web.start()
+        await other.start(other.mail)
+        await shop.start(index, shop.mail)
+        await asyncio.sleep(5)
+        await web.node.broadcast_many(payloads, "orders")
+        await asyncio.sleep(5)
+        for each, functions in ((other, [other.mail]), (web, [])):
+            await each.stop()
+            await each.start(*functions)
+            await asyncio.sleep(5)
+        await shop.stop()
+        has_restarted.set()
+        await shop.start(index, shop.mail)
+        await asyncio.sleep(200)
+        assert sorted(shop.indexed) == sorted(payloads[1:])  # the stop has cut off the first call
+        assert sorted(shop.mailed) == sorted(other.mailed) == sorted(payloads)
+        assert (shop.alarms, other.alarms) == ({"messages_abandoned": 1}, {})
+
+
 @virtual
 async def test_peer_that_joined_meanwhile_knows_of_the_backlog():
     async with cluster(1, config=CONFIG) as net:

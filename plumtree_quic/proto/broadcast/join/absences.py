@@ -5,6 +5,7 @@ This table keeps sequence numbers instead, which stay valid after the messages h
 to a store. refetch.py is the returning member's side.
 """
 
+from collections import deque
 from collections.abc import Collection, Iterator, Mapping
 from itertools import islice
 from math import inf
@@ -32,6 +33,8 @@ MAX_ABSENCE_S = 3_600.0
 MAX_ABSENCES = 1_024
 # A joining node is sent this many, the latest first. Not tuned.
 MAX_PASSED_ON = 32
+# The backlogs of this many leaving members can be copied at the same time.
+MAX_COPIED = 8
 # For how long after its return a member accepts an Absence, from neighbors that link to it late.
 RETURN_WINDOW_S = 60.0
 # A replica that has run for less than this may have started together with the returning one.
@@ -98,6 +101,7 @@ class Absences:
     _streams: Mapping[StreamKey, Stream]
     _absences: dict[MemberKey, _Absence] = attrs.field(factory=dict, init=False)
     _last_estimate: Mapping[StreamKey, int] = attrs.field(factory=dict, init=False)
+    _to_copy: deque[Absence] = attrs.field(factory=lambda: deque(maxlen=MAX_COPIED), init=False)
     # The absence of the last replica of each group.
     _last_replicas: dict[bytes, _Absence] = attrs.field(factory=dict, init=False)
 
@@ -132,6 +136,8 @@ class Absences:
         absence.reported = {each.stream: each.first for each in frame.positions}
         absence.is_exact = frame.is_exact
         absence.backlogs = frame.backlogs
+        if frame.must_copy and not is_passed_on:
+            self._to_copy.append(frame)
         if is_passed_on:
             absence.estimate = {}
             absence.ends = {each.stream: each.last for each in frame.positions}
@@ -186,6 +192,15 @@ class Absences:
             self._to_frame(member, absence, self._positions(member, absence), now)
             for member, absence in islice(absences, MAX_PASSED_ON)
         ]
+
+    def is_backlog(self, key: StreamKey, first: int, last: int) -> bool:
+        """Return whether some of these messages are in a backlog that this node must copy."""
+        return any(
+            unread.stream == key and unread.first <= last and first <= unread.last
+            for frame in self._to_copy
+            for backlog in frame.backlogs
+            for unread in backlog.unread
+        )
 
     def count_backlogs(self, now: float) -> int:
         """Return the number of messages that wait for a member to return."""
