@@ -10,7 +10,6 @@ from plumtree_quic.ids import member_key
 from tests.soak.system import checks
 from tests.soak.system.history import (
     ALWAYS,
-    EVICTION,
     GROUP,
     Blackout,
     Call,
@@ -590,22 +589,36 @@ def test_restart_of_all_nodes_excuses_neither_a_false_gap_nor_the_wait_for_it():
     assert story.violated == ["reports are true", "waits are bounded"]
 
 
-@pytest.mark.parametrize(("acked_at", "violated"), [(42.0, []), (40.0, ["reports are true"])])
-def test_store_reports_only_what_it_evicted_before_its_ack(acked_at, violated):
+def test_store_evicts_no_unacknowledged_message_at_its_retention():
     story = Story("acks stores expiry", "reader-1")
-    story.call("reader-1", story.publish(1.0), 1.0, acked_at=acked_at)
+    story.call("reader-1", story.publish(1.0), 1.0, acked_at=50.0)
     story["reader-1"].losses.append((45.0, "store_unacked_evicted", 1))
-    assert story.violated == violated
+    assert story.violated == ["reports are true"]
+
+
+def test_nothing_excuses_the_loss_of_a_backlog():
+    story = Story("slow_readers", "reader-2")
+    sent = story.publish(1.0)
+    story["reader-2"].unstarted = [sent]
+    story.processes["reader-2"] = story.end("reader-2", 5.0, is_graceful=True, back_at=200.0)
+    story["reader-2"].on_gap_times.append(200.0)
+    assert story.violated == ["backlogs are resumed"]
+    story.call("reader-2", sent, 200.0)
+    assert story.violated == []
 
 
 @pytest.mark.parametrize(
-    ("acked_at", "failed_at", "violated"),
-    [(50.0, 45.0, []), (44.0, 45.0, ["reports are true"]), (50.0, 40.0, ["reports are true"])],
+    ("called_at", "violated"), [(4.5, []), (2.0, ["backlogs go to their subscriber"])]
 )
-def test_iterator_fails_only_for_an_expired_unacknowledged_message(acked_at, failed_at, violated):
-    story = Story("acks stores expiry", "reader-1")
-    story.call("reader-1", story.publish(1.0), 1.0, acked_at=acked_at)
-    story["reader-1"].losses.append((failed_at, EVICTION, 1))
+def test_fast_subscriber_repeats_only_the_usual_window_of_a_restart(called_at, violated):
+    story = Story("slow_readers", "reader-2")
+    sent = story.publish(1.0)
+    old = story["reader-2"]
+    old.unstarted = [sent]
+    new = story.processes["reader-2"] = story.end("reader-2", 5.0, is_graceful=True, back_at=7.0)
+    story.call("reader-2", sent, 7.0)
+    calls = [Call(sent, old, called_at, called_at, "ok"), Call(sent, new, 7.0, 7.0, "ok")]
+    story.history.sibling_calls[sent.number] = calls
     assert story.violated == violated
 
 

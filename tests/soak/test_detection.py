@@ -20,6 +20,8 @@ from plumtree_quic.node.maps.checks import EntryChecks
 from plumtree_quic.node.maps.copy import MapCopy
 from plumtree_quic.node.pubsub.encryption import Decrypter
 from plumtree_quic.node.pubsub.fifo import HoldBackQueue
+from plumtree_quic.node.pubsub.handover import Handover
+from plumtree_quic.node.pubsub.readers import Refetched
 from plumtree_quic.observe.losses import LossWatch
 from plumtree_quic.proto.groups import horizon, replica
 from plumtree_quic.proto.groups.backlog import Backlog, Parcel
@@ -82,6 +84,10 @@ MECHANISMS = {
     "publish_while_draining": ((group, "FINAL_ERRORS", BaseException), REPORTED_LOSS),
     "down_for_days": ((Disk, "recover_outbox", outbox_without_rows), UNKEPT),
     "fewer_instances": ((adoption, "ADOPTION_DELAY_S", inf), {"declared work is kept"}),
+    "slow_readers": (
+        (Handover, "_fetchable_backlogs", lambda _: []),
+        {*REPORTED_LOSS, "backlogs are resumed"},
+    ),
     "shared_keys": ((Backlog, "in_publishing_order", by_stream), {"key order"}),
 }
 
@@ -91,6 +97,12 @@ def test_scenario_fails_without_its_mechanism(monkeypatch, impatient, name):
     replacement, invariants = MECHANISMS[name]
     monkeypatch.setattr(*replacement)
     assert run_scenario(name).invariants == invariants
+
+
+def test_backlog_that_goes_to_every_subscriber_is_noticed(monkeypatch):
+    monkeypatch.setattr(Refetched, "excludes", lambda *_: False)
+    monkeypatch.setattr(Refetched, "select", lambda _, stored, messages: messages)
+    assert run_scenario("slow_readers").invariants == {"backlogs go to their subscriber"}
 
 
 def test_leaked_key_is_noticed(monkeypatch):

@@ -79,63 +79,33 @@ def test_slow_reader_counts_a_message_that_it_gets_later_only_while_it_stops(
     assert story.violated == violated
 
 
-@pytest.mark.parametrize(
-    ("change", "is_excused"),
-    [
-        ({}, True),
-        ({"features": "outages declared", "stop_at": 14.0, "back_at": 20.0}, True),
-        ({"stop_at": 14.0, "back_at": 20.0}, False),  # it expired first, so it must be counted
-        ({"features": "outages declared fifo", "stop_at": 14.0, "back_at": 20.0}, False),
-        ({"back_at": 12.0}, False),
-        ({"back_at": None}, False),
-        ({"features": "outages stores"}, False),
-        ({"is_graceful": False}, False),
-        ({"has_arrived": True}, False),
-        ({"slowdown": ("reader-1", 2.0, 6.0)}, False),
-        ({"slowdown": ("reader-1", 7.0, 30.0)}, False),
-        ({"slowdown": ("api-2", 2.0, 30.0)}, False),
-        ({"slowdown": None}, False),
-        ({"slowdown": None, "partition": ("reader-1", 3.1, 30.0)}, True),
-        ({"slowdown": None, "partition": ("reader-1", 3.1, 6.0)}, False),
-        ({"slowdown": None, "partition": ("reader-1", 8.2, 30.0)}, False),
-        ({"slowdown": None, "partition": ("reader-1", 2.0, 30.0)}, False),
-        ({"slowdown": None, "partition": ("api-2", 3.1, 30.0)}, False),
-    ],
-    ids=str,
-)
-def test_held_up_message_goes_uncounted_only_if_it_expires_during_a_restart(change, is_excused):
-    def applies(
-        features="outages",  # message_cache_ttl is 10 s
-        slowdown=("reader-1", 2.0, 30.0),
-        partition=None,
-        stop_at=8.0,
-        back_at=14.0,
-        is_graceful=True,
-        has_arrived=False,
-    ):
-        story = Story(features, "reader-1")
-        sent = story.publish(3.0)
-        if slowdown:
-            story.slow_down(*slowdown)
-        if partition:
-            story.partition(*partition)
-        if has_arrived:
-            story["reader-1"].arrivals[sent.number] = 4.0
-        story.end("reader-1", stop_at, is_graceful=is_graceful, back_at=back_at)
-        uses = exemptions.uses_for_loss(story.history, "reader-1", sent)
-        return any(use.event.kind == "expiry in a restart" for use in uses)
-
-    assert applies(**change) == is_excused
-
-
-def test_message_that_expires_during_a_restart_still_needs_on_gap():
-    story = Story("outages", "reader-1")
+@pytest.mark.parametrize(("is_counted", "violated"), [(True, []), (False, ["losses are reported"])])
+def test_held_up_message_that_expires_during_a_restart_must_be_reported(is_counted, violated):
+    story = Story("outages fifo", "reader-1")  # message_cache_ttl is 10 s
     story.publish(3.0)
     story.slow_down("reader-1", 2.0, 30.0)
     successor = story.end("reader-1", 8.0, is_graceful=True, back_at=14.0)
-    assert story.violated == ["losses are reported"]
-    successor.on_gap_times.append(14.0)
-    assert story.violated == []
+    if is_counted:
+        successor.losses.append((16.0, "tree_ids_missed", 1))
+    assert story.violated == violated
+
+
+@pytest.mark.parametrize(
+    ("features", "name", "back_at", "is_excused"),
+    [
+        ("outages", "reader-1", 20.0, True),
+        ("outages", "reader-1", 17.0, False),
+        ("outages", "reader-2", 20.0, False),
+        ("outages stores", "reader-1", 20.0, False),
+    ],
+)
+def test_only_an_iterator_skips_cached_messages_after_a_long_downtime(
+    features, name, back_at, is_excused
+):
+    story = Story(features, name)  # message_cache_ttl is 10 s
+    story.end(name, 8.0, is_graceful=True, back_at=back_at).on_gap_times.append(back_at)
+    story.publish(16.0)
+    assert story.violated == ([] if is_excused else ["no loss"])
 
 
 def test_late_store_excuses_no_missing_message():

@@ -72,6 +72,14 @@ def test_speeds_and_max_retrying_leave_the_rest_of_a_plan_as_it_is():
         assert rest == make_plan(seed, without=REPLICA_FEATURES)
 
 
+def test_slow_readers_are_in_most_plans_and_leave_the_rest_as_it_is():
+    plans = [make_plan(seed) for seed in range(DEFAULT_SEEDS)]
+    assert sum("slow_readers" in plan for plan in plans) > DEFAULT_SEEDS / 2
+    for plan in plans:
+        rest = attrs.evolve(plan, features=plan.features - {"slow_readers"})
+        assert rest == make_plan(plan.seed, without=["slow_readers"])
+
+
 def test_durability_leaves_the_rest_of_a_plan_as_it_is():
     for seed in range(DEFAULT_SEEDS):
         plan = make_plan(seed)

@@ -64,6 +64,8 @@ def test_scenario_keeps_every_invariant(name, seed):
     elif name == "slow_replicas":
         assert outcome.counts["lent"] > 0
         assert outcome.counts["rested"] > 0
+    elif name == "slow_readers":
+        assert outcome.counts["stops with a backlog"] >= 2
     elif name == "partition":
         assert outcome.counts["repeated"] < outcome.counts["messages"] / 5
 
@@ -80,6 +82,20 @@ def test_every_kind_of_group_lends_jobs(features):
     outcome = run(scenario.plan(0, features.split()), scenario.script)
     assert_passed(outcome)
     assert outcome.counts["lent"] > 0
+
+
+@pytest.mark.parametrize(
+    "features",
+    sweep(
+        ["fifo", "stores", "acks fifo", "private large keys", "stores private large fifo drain"],
+        ci=["private large keys"],
+    ),
+)
+def test_every_kind_of_reader_resumes_its_backlog(features):
+    scenario = SCENARIOS["slow_readers"]
+    outcome = run(scenario.plan(0, features.split()), scenario.script)
+    assert_passed(outcome)
+    assert outcome.counts["stops with a backlog"] >= 2
 
 
 # With these seeds, both scenarios leave jobs pending.
@@ -188,11 +204,9 @@ def test_paused_process_runs_no_code():
     assert_passed(run(Plan(0, {"pauses"}, replicas=0), script))
 
 
-def test_reader_resubscribes_after_its_unreadable_messages_expire():
+def test_durable_reader_keeps_running_although_it_cannot_read_old_messages():
     scenario = attrs.evolve(
         SCENARIOS["down_for_hours"], settings={"publishers": 2, "readers": 1, "replicas": 1}
     )
     # With this seed, the policy of api-2 keeps a topic from reader-1.
-    outcome = run(scenario.plan(42043, ["acks", "own_policies"]), scenario.script)
-    assert_passed(outcome)
-    assert any("the store evicted" in text for _, text in outcome.timeline)
+    assert_passed(run(scenario.plan(42043, ["acks", "own_policies"]), scenario.script))

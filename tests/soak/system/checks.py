@@ -3,7 +3,8 @@
 1. Joins, leaves, restarts and deploys cause no loss, reordering, repeat of a finished job, loss
    report or `Gap` (order.py, losses.py). This assumes that a replica or keeper of each job keeps
    running, subscribers return within the retention, and their calls succeed before the shutdown
-   deadline.
+   deadline. A reader's backlog goes to its next process, with no exemption, and to no other
+   subscriber (backlogs.py).
 2. Every accepted message is handled, dead-lettered or reported through `on_loss` (losses.py).
 3. Loss reports are true, unless the node could not reach whoever had the message (losses.py).
 4. Once its consumer has a free slot and its key is free, a message starts within 15 s, or 45 s
@@ -47,7 +48,17 @@ from math import inf
 
 import attrs
 
-from tests.soak.system import copies, declared, events, finished, keepers, losses, order, waits
+from tests.soak.system import (
+    backlogs,
+    copies,
+    declared,
+    events,
+    finished,
+    keepers,
+    losses,
+    order,
+    waits,
+)
 from tests.soak.system.exemptions import RECOVERY_S, Finding, first_use
 from tests.soak.system.history import GROUP, SPREAD_S
 from tests.soak.system.plan import KEEPERS
@@ -202,6 +213,8 @@ CHECKS = (
     losses.check_dead_letters,
     losses.check_reports,
     losses.check_gaps,
+    backlogs.check_resumed,
+    backlogs.check_siblings,
     declared.check_kept,
     declared.check_canceled,
     declared.check_listed,

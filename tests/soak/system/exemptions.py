@@ -7,7 +7,7 @@ loss can go unnoticed. "Manual:" names the section that describes the behavior.
 """
 
 from collections import defaultdict
-from itertools import combinations, pairwise, product
+from itertools import combinations, pairwise
 from math import inf
 
 import attrs
@@ -165,54 +165,28 @@ def expired_before_reconnection(history, receivers, sent):
 
 @excuses("not received")
 def expired_during_slowdown(history, receivers, sent):
-    """The receiver was too slow to fetch it in time. It was connected, so it must report that.
-
-    One without a store counts nothing if it stops while its peers still have the message, and
-    returns after that has left their caches. Its only report is then `on_gap`. The same goes for a
-    message that was in transit when the receiver was cut off. Manual: failure-modes.md#restarts.
-    """
-    plan = history.plan
+    """The receiver was too slow to fetch it in time. It was connected, so it must report that."""
     for outage in _outages_until_expiry(history, receivers, sent, with_slowdowns=True):
         if outage.kind == "slowdown":
             yield outage, EXPIRED
-    if receivers[0].role == "worker" or plan.has_store(receivers[0].name):
-        return
-    if any(sent.number in each.arrivals for each in receivers):
-        return
-    slowdowns = events.slowdowns_of(history, receivers)
-    delays = [each for each in slowdowns if each.began_at <= sent.began_at]
-    for partition in events.partitions_of(history, receivers):
-        if sent.began_at <= partition.began_at < sent.began_at + SPREAD_S:
-            delays.append(partition)
-    for delay, (old, new) in product(delays, pairwise(receivers)):
-        is_held_up = delay.overlaps(old.closed_at, old.closed_at) and old.crashed_at == inf
-        is_retained = sent.began_at < old.closed_at < _expires_at(history, sent, [delay])
-        if is_held_up and is_retained and new.started_at > sent.began_at + plan.cache_ttl_s:
-            restart = Event("expiry in a restart", [old.name], old.closed_at, new.started_at)
-            yield restart, _reasons_after_restart(history, receivers)
-
-
-def _reasons_after_restart(history, receivers):
-    is_fifo_iterator = "fifo" in history.plan and receivers[0].name == "reader-1"
-    return UNNOTICED if is_fifo_iterator else EXPIRED  # it has no `on_gap`
 
 
 @excuses("not received")
-def rejoined_as_new_node(history, receivers, sent):
-    """Peers forget an outage after message_cache_ttl. A node without a store then starts afresh.
+def iterator_started_afresh(history, receivers, sent):
+    """Without a store, an iterator starts with new messages after message_cache_ttl.
 
-    It cannot tell that from its first start, so its only report is the `on_gap` of every join.
+    Its only report is the `on_gap` of every join. Manual: delivery.md#restarts.
     """
-    if receivers[0].role == "worker" or history.plan.has_store(receivers[0].name):
+    if receivers[0].name != "reader-1" or history.plan.has_store(receivers[0].name):
         return
-    reasons = _reasons_after_restart(history, receivers)
+    reasons = UNNOTICED if "fifo" in history.plan else EXPIRED  # a FIFO iterator has no `on_gap`
     for downtime in events.downtimes_of(history, receivers):
         began_at = downtime.began_at
         for partition in events.partitions_of(history, receivers):
             if partition.overlaps(began_at, began_at):
                 began_at = partition.began_at
-        is_forgotten = downtime.ended_at - began_at > history.plan.cache_ttl_s
-        if is_forgotten and began_at < sent.accepted_at and sent.began_at < downtime.ended_at:
+        is_long = downtime.ended_at - began_at > history.plan.cache_ttl_s
+        if is_long and began_at < sent.accepted_at and sent.began_at < downtime.ended_at:
             yield Event("long downtime", downtime.names, began_at, downtime.ended_at), reasons
 
 
@@ -521,15 +495,6 @@ def resent_by_a_returning_peer(history, receivers, sent):
             is_recent = 0 <= partition.began_at - sent.began_at < REPEATED_AFTER_CRASH_S
             if is_recent and partition.overlaps(downtime.began_at, downtime.ended_at):
                 yield partition
-
-
-@excuses("evicted")
-def acknowledged_after_retention(history, receivers, sent, at):
-    """A store that evicts a waiting message cannot know that its subscriber will still get it."""
-    expires_at = sent.began_at + history.plan.store_retention_s
-    calls = history.calls_of(receivers[0].consumer, sent)
-    if calls and expires_at <= min(at, *(call.acked_at for call in calls)):
-        yield Event("expiry", [receivers[0].name], expires_at, at)
 
 
 @excuses("resent")

@@ -12,7 +12,6 @@ from plumtree_quic.ids import member_key
 from plumtree_quic.messages.keys import KeyRef
 from tests.soak.system.plan import Plan
 
-EVICTION = "eviction errors"  # the reason in `Process.losses` for an iterator that failed
 GROUP = "billing"
 # The member that no fault touches. It reads all topics, and so shows which messages have spread.
 WITNESS = "witness"
@@ -61,6 +60,7 @@ class Process:
     announced: dict[tuple, set[tuple[int, int]]] = attrs.field(factory=lambda: defaultdict(set))
     held: set[MessageId] = attrs.field(factory=set)  # what has been in a replica's backlog
     backlog: set[MessageId] = attrs.field(factory=set)  # a replica's, when it began to stop
+    unstarted: list["Sent"] = attrs.field(factory=list)  # a slow reader's, when it had closed
     keyless: set[int] = attrs.field(factory=set)  # the messages that lacked a key when it ended
     losses: list[tuple[float, str, int]] = attrs.field(factory=list)  # time, reason, count
     has_lost_keys: bool = False  # from its store, after it crashed
@@ -321,6 +321,7 @@ class History:
         unnumbered: the rest of what was broadcast, one per sequence number: dead letters, changes
             to maps, and the chunks of a large message. Loss reports count those too.
         calls: by consumer and message number, in the order in which they started.
+        sibling_calls: the same for the fast subscriber of reader-2, by message number.
         owners: the replicas that scheduled each job as their own, and from when, by its ID.
         rested: the jobs that have waited for a retry without a slot.
         dead_letters: the error in each dead letter, by consumer and message number.
@@ -352,6 +353,7 @@ class History:
     calls: dict[str, dict[int, list[Call]]] = attrs.field(
         factory=lambda: defaultdict(lambda: defaultdict(list))
     )
+    sibling_calls: dict[int, list[Call]] = attrs.field(factory=lambda: defaultdict(list))
     owners: dict[MessageId, list[tuple[float, Process]]] = attrs.field(factory=dict)
     rested: set[MessageId] = attrs.field(factory=set)
     dead_letters: dict[tuple[str, int], str] = attrs.field(factory=dict)

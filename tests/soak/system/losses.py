@@ -19,7 +19,7 @@ from tests.soak.system.exemptions import (
     uses,
     uses_for_loss,
 )
-from tests.soak.system.history import ALWAYS, EVICTION, GROUP, WITNESS
+from tests.soak.system.history import ALWAYS, GROUP, WITNESS
 from tests.soak.system.plan import LARGE_BYTES
 
 REJECTIONS = ("gate_refused", "messages_revoked", "tree_refused", "bundles_not_allowed")
@@ -109,11 +109,8 @@ def reportable(history, process, at, reason, counted):
             is_owed = sent.number >= 0 and (sent.is_job or process.role == WITNESS)
             is_lost = is_owed and not is_settled(history, process.consumer, sent)
             use = next(uses_for_loss(history, process.consumer, sent), None) if is_lost else None
-        elif reason == EVICTION:
-            use = _use_for_eviction(history, receivers, sent, at)
-        elif reason == "store_unacked_evicted" and sent.is_job:
-            use = first_use("evicted", history, receivers, sent, at)
-            use = use or _use_for_gap(history, receivers, sent)
+        elif reason == "store_unacked_evicted":
+            use = None  # no run lasts for 14 days, or fills the budget for unacknowledged messages
         elif reason != "order_late" and _has_arrived(receivers, sent, at):
             use = first_use("resent", history, process, sent, reason)
         else:
@@ -137,16 +134,6 @@ def _has_arrived(receivers, sent, reported_at):
 def _use_for_gap(history, receivers, sent):
     use = first_use("not received", history, receivers, sent)
     return use or first_use("overdue", history, receivers, sent)
-
-
-def _use_for_eviction(history, receivers, sent, at):
-    """An iterator may fail only for a message that has expired without an acknowledgment."""
-    is_expired = sent.began_at + history.plan.store_retention_s <= at
-    is_acked = any(call.acked_at <= at for call in history.calls_of(receivers[0].consumer, sent))
-    if not (sent.is_job and is_expired) or is_acked:
-        return None
-    use = first_use("evicted", history, receivers, sent, at)
-    return use or _use_for_gap(history, receivers, sent)
 
 
 def _use_for_job(history, process, sent):

@@ -202,7 +202,15 @@ REPLICA_FEATURES = {
         needs=("groups", "retries"),
     ),
 }
-DEPENDENT_FEATURES = DURABLE_FEATURES | REPLICA_FEATURES
+# These give way to every feature that they exclude.
+READER_FEATURES = {
+    "slow_readers": Feature(
+        0.8,
+        "after the faults, the readers restart gracefully with a backlog",
+        excludes=("outages", "old_backlog"),  # a cache that is shorter than a stop; no readers
+    ),
+}
+DEPENDENT_FEATURES = DURABLE_FEATURES | REPLICA_FEATURES | READER_FEATURES
 FEATURES |= DEPENDENT_FEATURES
 # The features that break an assumption of rule 1; see checks.py.
 FAULTS = (

@@ -11,6 +11,7 @@ import attrs
 from plumtree_quic.testing import cluster, run_in_virtual_time
 from tests.rigs.virtual_time import START_TIME
 from tests.soak.system import checks, copies, declared, finished, losses, renewal
+from tests.soak.system.backlogs import Backlogs
 from tests.soak.system.blackouts import Blackouts
 from tests.soak.system.cluster_restarts import ClusterRestarts
 from tests.soak.system.deployment import Deployment
@@ -68,6 +69,7 @@ class System:
         self.maps = maps_of(self.deployment)
         self.faults = Faults(self.deployment, self.workload, self.secrecy)
         self.blackouts = Blackouts(self.deployment, self.workload)
+        self.backlogs = Backlogs(self.deployment, self.workload, self.faults)
         self.overload = Overload(self.deployment, self.workload)
         self.operator = Operator(self.deployment)
         self.canceler = Canceler(self.deployment)
@@ -200,6 +202,8 @@ async def random_script(system):
     await asyncio.gather(*overload)
     if "hung_disk" in plan:
         await system.hung_disks.outlast_caches()
+    if "slow_readers" in plan:
+        await system.backlogs.inject()
     for fault in network_faults:
         fault.heal()
     if "scale_to_zero" in plan:

@@ -378,6 +378,12 @@ async def last_replica_retries(system):
     await deployment.stop(deployment.process("worker#1"))
 
 
+@scenario("slow_readers", replicas=0)
+async def slow_readers(system):
+    """A slow subscriber and a slow iterator restart with a backlog."""
+    await system.backlogs.inject()
+
+
 # --- a change of replicas keeps each key's order --------------------------------------------------
 
 

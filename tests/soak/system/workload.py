@@ -3,6 +3,7 @@
 - The "api" nodes publish orders on shared keys, and send requests.
 - The "worker" nodes are the replicas of a group.
 - "reader-1" iterates over a subscription, and "reader-2" has a subscriber with keys and retries.
+  With "slow_readers", it also has a fast one with the same topics and the default options.
 - The witness reads everything, including results and dead letters. With "failed_jobs", it is also
   the only replica of a second group.
 """
@@ -21,7 +22,6 @@ import attrs
 from plumtree_quic import (
     Gap,
     LinkError,
-    LocalProtocolError,
     MessageId,
     NodeClosed,
     NodeId,
@@ -35,7 +35,7 @@ from plumtree_quic.proto.groups.schedule import Schedule
 from plumtree_quic.proto.keepers.kept_group import DROPPED
 from tests.rigs import inside
 from tests.soak.system import copies
-from tests.soak.system.history import ALWAYS, EVICTION, GROUP, Call, Confirmation, Request, Sent
+from tests.soak.system.history import ALWAYS, GROUP, Call, Confirmation, Request, Sent
 from tests.soak.system.pauses import owned_by
 from tests.soak.system.plan import (
     ARCHIVE,
@@ -93,6 +93,7 @@ class Workload:
     Attributes:
         work_s: the average duration of a replica's call, for messages published from now on.
         max_work_s: limits the calls that start from now on.
+        slow_readers: how long a reader takes for each message, by its name.
         database: the replicas' calls wait while this is cleared.
     """
 
@@ -108,6 +109,7 @@ class Workload:
         self._unsigned = {}  # the rest of each batch, by its first number
         self.work_s = self._plan.work_s
         self.max_work_s = inf
+        self.slow_readers = {}
         self.publishes_results = "results" in self._plan
         self.database = asyncio.Event()
         self.database.set()
@@ -401,6 +403,8 @@ class Workload:
         elif process.name == "reader-2":
             options |= {"ack": "manual" if "acks" in plan else "auto", "name": "subscriber"}
             node.subscriber(ORDERS, handle, concurrency=READER_CONCURRENCY, **options)
+            if "slow_readers" in plan:
+                node.subscriber(ORDERS, partial(self._keep_up, process))
         elif process.role == "witness":
             witness = self._record if "threads" in plan else self._witness
             node.subscriber(None, partial(witness, process), on_gap=options["on_gap"])
@@ -422,19 +426,7 @@ class Workload:
             options["order"] = "fifo"
         else:
             options["on_gap"] = lambda: process.on_gap_times.append(self._now())
-        self._deployment.spawn(self._follow(process, node, node.subscribe(ORDERS, **options)))
-
-    async def _follow(self, process, node, subscription):
-        """Read a subscription, and reopen it after an eviction, as its error advises."""
-        try:
-            await self._read(process, subscription)
-        except LocalProtocolError as error:
-            if "acks" not in self._plan or "the store evicted" not in str(error):
-                raise
-            self._deployment.log(f"{process.name} gets the error: {error}")
-            process.losses.append((self._now(), EVICTION, 1))  # its count is only an upper bound
-            if process.served_until == inf:
-                self._subscribe(process, node)
+        self._deployment.spawn(self._read(process, node.subscribe(ORDERS, **options)))
 
     def _begin(self, process, message):
         sent = self._history.sent_of(message)
@@ -471,6 +463,14 @@ class Workload:
             call = self._begin(process, item)
             self._end(call, "ok")
             await self._acknowledge(call, item)
+            if process.name in self.slow_readers:
+                await asyncio.sleep(self.slow_readers[process.name])
+                if process.closed_at < inf:
+                    return  # the rest stays readable, but a real process would have exited
+
+    async def _keep_up(self, process, message):
+        sent, now = self._history.sent_of(message), self._now()
+        self._history.sibling_calls[sent.number].append(Call(sent, process, now, now, "ok"))
 
     async def _witness(self, process, message):
         self._record(process, message)
@@ -513,7 +513,7 @@ class Workload:
         if is_replica:
             self._deployment.announce("long call" if sent.work_s > 5.0 else "call", process)
             await self.database.wait()
-        await asyncio.sleep(self._duration_s(call) if is_replica else 0.005)
+        await asyncio.sleep(self._duration_s(call))
         if is_replica and sent.is_poison:
             self._deployment.announce("poison", process)
             await asyncio.sleep(3_600.0)
@@ -527,7 +527,9 @@ class Workload:
         return "ok"
 
     def _duration_s(self, call):
-        """Return how long a replica's call takes. Long calls are the same on every replica."""
+        """Return how long a call takes. Long calls are the same on every replica."""
+        if call.process.role != "worker":
+            return self.slow_readers.get(call.process.name, 0.005)
         work_s = call.sent.work_s
         slowed_s = min(work_s * call.process.call_factor, MAX_SLOW_CALL_S)
         return min(max(work_s, slowed_s), self.max_work_s)
