@@ -108,6 +108,26 @@ def test_only_an_iterator_skips_cached_messages_after_a_long_downtime(
     assert story.violated == ([] if is_excused else ["no loss"])
 
 
+@pytest.mark.parametrize(
+    ("features", "left", "is_excused"),
+    [
+        ("keys", (1.0, "api-1"), True),
+        ("", (1.0, "api-1"), False),
+        ("keys", (1.0, "api-2"), False),
+        ("keys", (3.0, "api-1"), False),
+    ],
+)
+def test_keyed_subscriber_repeats_only_what_follows_its_backlog(features, left, is_excused):
+    story = Story(features, "reader-2")
+    sent = {each: story.publish(*each) for each in sorted([left, (2.0, "api-1")])}
+    story.call("reader-2", sent[2.0, "api-1"], 2.0)
+    story["reader-2"].unstarted = [sent[left]]
+    story.processes["reader-2"] = story.end("reader-2", 8.0, is_graceful=True, back_at=10.0)
+    for at, each in enumerate(sent.values(), 10):
+        story.call("reader-2", each, at)
+    assert story.violated == ([] if is_excused else ["no duplicates"])
+
+
 def test_late_store_excuses_no_missing_message():
     story = Story("fifo keeper", "reader-1", "archive")
     story.publish(1.0)

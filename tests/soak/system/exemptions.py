@@ -667,6 +667,20 @@ def restart_window(history, first, second):
         yield attrs.evolve(events.end_of(process), began_at=since)
 
 
+@excuses("duplicate")
+def overtook_a_backlog(history, first, second):
+    """A backlog starts at the first unstarted message, and later ones of other keys had finished.
+
+    Manual: delivery.md#restarts.
+    """
+    sent, process = first.sent, first.process
+    is_keyed = "keys" in history.plan and process.name == "reader-2"
+    if is_keyed and first in history.calls_of(process.name, sent):
+        for each in process.unstarted:
+            if each.publisher is sent.publisher and each.position < sent.position:
+                yield attrs.evolve(events.end_of(process), began_at=each.began_at)
+
+
 def _between(history, first, second):
     """Return a node's processes, from that of one call to the one before that of the other."""
     receivers = history.processes_of(first.process.name)
