@@ -34,10 +34,12 @@ class Backlogs:
         self._history = deployment.history
         self._plan = deployment.plan
         self._rng = self._plan.rng("backlogs")
+        self._began_at = inf
 
     async def inject(self):
         deployment, rng = self._deployment, self._rng
         await self._until_quiet()
+        self._began_at = deployment.now()
         readers = deployment.serving("reader")
         readers = [each for each in readers if each.identity not in self._history.revoked]
         self._workload.slow_readers = dict.fromkeys((each.name for each in readers), SLOW_CALL_S)
@@ -96,6 +98,7 @@ class Backlogs:
             await self._faults.restart(self._rng.choice(publishers), 0.0)
 
     def _note_unstarted(self, process):
+        """Record the backlog. Older messages may be held up by a fault, which losses.py judges."""
         history = self._history
         earlier = history.processes_of(process.name)[-2:-1]
         arrived = {number for number, at in process.arrivals.items() if at < process.stopping_at}
@@ -103,6 +106,7 @@ class Backlogs:
         process.unstarted = [
             sent
             for sent in losses.owed_to(history, process.name)
+            if sent.began_at >= self._began_at
             if sent.number in arrived | inherited and not history.calls_of(process.name, sent)
         ]
         history.counts["stops with a backlog"] += bool(process.unstarted)
