@@ -16,7 +16,7 @@ STREAM = (b"origin", 1)
 
 def bundle(seq):
     fields = {"origin": STREAM[0], "epoch": STREAM[1], "key_id": b"key", "signed_at": 0}
-    return SimpleNamespace(first=seq, last=seq, count=1, raw=bytes(100), **fields)
+    return SimpleNamespace(topics=(), first=seq, last=seq, count=1, raw=bytes(100), **fields)
 
 
 def stored_seqs(read):
