@@ -8,8 +8,9 @@ It uses these mechanisms:
   starts earlier if the node had not confirmed that it was caught up (../sync/confirmations.py).
 - The checkpoint corrects that estimate with what the node has delivered (checkpoints.py). It cannot
   replace the estimate, because a crashed node sends none.
-- The absence is where the node stopped in each stream, and lasts an hour (absences.py). The node
-  takes what it is still owed out of its baseline, or reports it as lost (refetch.py).
+- The absence is where the node stopped in each stream, and lasts an hour (absences.py and
+  positions.py). The node takes what it is still owed out of its baseline, or reports it as lost
+  (refetch.py).
 - A backlog is what one subscriber had not started. It travels in the absence or the store, and
   only that subscriber gets it (node/pubsub/handover.py and resumption.py).
 - The bookmark is the store offset at which the subscribers stopped (node/pubsub/bookmark.py).

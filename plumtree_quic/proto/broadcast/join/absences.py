@@ -24,6 +24,7 @@ from plumtree_quic.messages.absences import (
 )
 from plumtree_quic.messages.builtin_names import GROUP_PREFIX
 from plumtree_quic.messages.signed import Record
+from plumtree_quic.proto.broadcast.join.positions import PositionLog
 from plumtree_quic.proto.broadcast.missing import StreamKey
 from plumtree_quic.proto.broadcast.streams import Stream
 
@@ -49,17 +50,20 @@ class _Absence:
     """One stopped process.
 
     Attributes:
-        estimate: the first missed message of each stream, as this node saw it. Several absences can
-            share the mapping. It is None until the membership protocol reports the stop.
-        reported: overrides `estimate`. It comes from the member itself, or from a peer.
-        ends: the last message of streams that this node no longer knows, or has never known.
+        opened: when this node learned of it, as a tick of the position log.
+        is_stopped: whether the membership protocol or a peer has reported the stop.
+        snapshot: the tick at which this node estimated the member's positions.
+        reported: overrides that estimate. It comes from the member itself, or from a peer.
+        ends: the last message of each stream, according to the peer that passed it on.
         groups: the groups that it was the last replica of, and when another one started.
         next_epoch, returned_at: the member's next process, and when this node learned of it.
     """
 
     epoch: int
     stopped_at: float
-    estimate: Mapping[StreamKey, int] | None = None
+    opened: int
+    is_stopped: bool = False
+    snapshot: int | None = None
     reported: Mapping[StreamKey, int] | None = None
     ends: dict[StreamKey, int] | None = None
     is_exact: bool = False
@@ -68,30 +72,19 @@ class _Absence:
     next_epoch: int = 0
     returned_at: float = inf
 
+    @property
+    def oldest_tick(self) -> int:
+        """The first tick that is still needed. A snapshot can be that of an earlier absence."""
+        return min(self.opened, self.snapshot or self.opened)
+
     def is_short_run(self, now: float) -> bool:
         """Return whether the member has only just returned."""
         return 0 <= now - self.returned_at < SHORT_RUN_S
-
-    def first_missed(self, key: StreamKey) -> int | None:
-        """Return a stream's first missed message, or None if that is unknown."""
-        sources = [each for each in (self.reported, self.estimate) if each]
-        for positions in sources:
-            if key in positions:
-                return positions[key]
-        is_truncated = sources and all(len(each) >= MAX_POSITIONS for each in sources)
-        return None if is_truncated else 1
 
 
 def group_digests(record: Record) -> list[bytes]:
     """Return the digests of the groups that a member is a replica of."""
     return [digest_of(name) for name in record.handlers_with_prefix(GROUP_PREFIX)]
-
-
-def most_recent(streams: Collection[Stream], limit: int) -> Collection[Stream]:
-    """Return at most `limit` streams, preferring the origins that were active last."""
-    if len(streams) <= limit:
-        return streams
-    return sorted(streams, key=lambda each: (each.origin.received_at, each.key))[-limit:]
 
 
 @attrs.define(eq=False, repr=False)
@@ -100,15 +93,18 @@ class Absences:
 
     _streams: Mapping[StreamKey, Stream]
     _absences: dict[MemberKey, _Absence] = attrs.field(factory=dict, init=False)
-    _last_estimate: Mapping[StreamKey, int] = attrs.field(factory=dict, init=False)
+    _log: PositionLog = attrs.field(init=False)
     _to_copy: deque[Absence] = attrs.field(factory=lambda: deque(maxlen=MAX_COPIED), init=False)
     # The absence of the last replica of each group.
     _last_replicas: dict[bytes, _Absence] = attrs.field(factory=dict, init=False)
 
+    def __attrs_post_init__(self) -> None:
+        self._log = PositionLog(self._streams)
+
     def is_absent(self, member: MemberKey) -> bool:
         """Return whether `on_stopped` has been called since the member was last alive."""
         absence = self._absences.get(member)
-        return absence is not None and absence.estimate is not None and not absence.next_epoch
+        return absence is not None and absence.is_stopped and not absence.next_epoch
 
     def on_stopped(
         self, member: MemberKey, epoch: int, since: float, groups: Collection[bytes], now: float
@@ -120,11 +116,9 @@ class Absences:
             earlier.returned_at = inf
             return
         absence = self._open(member, epoch, now)
-        streams = most_recent(self._streams.values(), MAX_POSITIONS)
-        estimate = {each.key: each.first_received_since(since) for each in streams}
-        if estimate != self._last_estimate:
-            self._last_estimate = estimate
-        absence.estimate = self._last_estimate
+        absence.is_stopped = True
+        absence.snapshot = self._log.snapshot(since)
+        self._log.trim(min(each.oldest_tick for each in self._absences.values()))
         self._set_groups(absence, groups)
 
     def on_reported(self, frame: Absence, now: float, *, is_passed_on: bool) -> None:
@@ -139,12 +133,14 @@ class Absences:
         if frame.must_copy and not is_passed_on:
             self._to_copy.append(frame)
         if is_passed_on:
-            absence.estimate = {}
+            absence.is_stopped = True
+            absence.snapshot = None
             absence.ends = {each.stream: each.last for each in frame.positions}
             self._set_groups(absence, frame.groups)
         elif known is not None and known is not absence and not known.next_epoch:
             # The leave of a short run has arrived first, so `on_stopped` will not be called again.
-            absence.estimate = known.estimate
+            absence.is_stopped = known.is_stopped
+            absence.snapshot = known.snapshot
             self._set_groups(absence, list(known.groups or ()))
 
     def on_alive(self, member: MemberKey, record: Record, now: float) -> None:
@@ -163,12 +159,8 @@ class Absences:
 
     def on_stream_closed(self, stream: Stream) -> None:
         """Remember the end of a stream that is about to be discarded, for those who missed it."""
-        for absence in self._absences.values():
-            first = absence.first_missed(stream.key)
-            if first is not None and first <= stream.seen.highest:
-                absence.ends = absence.ends or {}
-                if len(absence.ends) < MAX_POSITIONS:
-                    absence.ends[stream.key] = stream.seen.highest
+        if self._absences:
+            self._log.on_stream_closed(stream)
 
     def for_member(self, member: MemberKey, epoch: int, now: float) -> Absence | None:
         """Return what to tell the process `epoch` of a member about its predecessor."""
@@ -209,13 +201,26 @@ class Absences:
         return sum(backlog.message_count for each in valid for backlog in each.backlogs)
 
     def _positions(self, member: MemberKey, absence: _Absence) -> Iterator[Unread]:
-        ends = dict(absence.ends or {})
+        ends = {**(absence.ends or {}), **self._log.ends_closed_after(absence.opened)}
         for key, stream in self._streams.items():
             ends[key] = max(stream.seen.highest, ends.get(key, 0))
         for key, last in reversed(ends.items()):
             # A node does not deliver the messages of its own earlier processes.
-            if key[0] != member and last and (first := absence.first_missed(key)) is not None:
+            if (
+                key[0] != member
+                and last
+                and (first := self._first_missed(absence, key)) is not None
+            ):
                 yield Unread(key, first, max(last, first - 1))
+
+    def _first_missed(self, absence: _Absence, key: StreamKey) -> int | None:
+        """Return a stream's first missed message, or None if that is unknown."""
+        reported = absence.reported or {}
+        if key in reported:
+            return reported[key]
+        if absence.snapshot is not None:
+            return self._log.first_missed(key, absence.snapshot)
+        return None if len(reported) >= MAX_POSITIONS else 1
 
     def _to_frame(
         self, member: MemberKey, absence: _Absence, positions: Iterator[Unread], now: float
@@ -236,7 +241,7 @@ class Absences:
         absence = self._absences.get(member)
         if absence is None or absence.epoch != epoch:
             self._forget(member)
-            absence = self._absences[member] = _Absence(epoch, stopped_at)
+            absence = self._absences[member] = _Absence(epoch, stopped_at, self._log.tick())
             self._expire(stopped_at)
         return absence
 

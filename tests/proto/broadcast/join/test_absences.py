@@ -73,3 +73,23 @@ def test_message_that_is_resent_brings_the_later_ones_with_it():
     stream = core_with([1, 3, 4, 2]).streams.by_key[STREAM]
     assert stream.cached_since(3.5) == [(2, 2)]
     assert stream.to_resend(3.5) == [(2, 4)]
+
+
+def test_each_absence_keeps_its_own_position():
+    me = stopped()
+    for seq in (6, 7):
+        me.receive(OTHER, Gossip(1, bundle(seq)), float(seq))
+        me.baseline.absences.on_stopped(key(f"later-{seq}"), 1, seq - 0.5, (), float(seq))
+    frames = [me.baseline.absences.for_member(key(f"later-{seq}"), 2, 10.0) for seq in (6, 7)]
+    assert [each.positions for each in frames] == [(Unread(STREAM, 6, 7),), (Unread(STREAM, 7, 7),)]
+    assert on_return(me, 10.0) == [(Unread(STREAM, 4, 7),)]
+
+
+def test_position_outlasts_the_absence_that_recorded_it():
+    me = stopped(since=6.0)
+    absences = me.baseline.absences
+    absences.on_stopped(key("second"), 1, 2_000.0, (), 2_000.0)
+    me.receive(OTHER, Gossip(1, bundle(6)), 3_000.0)
+    absences.on_stopped(key("third"), 1, 4_000.0, (), 4_000.0)
+    assert not absences.is_absent(key("back"))
+    assert absences.for_member(key("second"), 2, 4_000.0).positions == (Unread(STREAM, 6, 6),)
