@@ -37,9 +37,9 @@ def opened(monkeypatch):
     options = []
     subscribe = Delivery.subscribe
 
-    def record(delivery, each, *more):
+    def record(delivery, each, **more):
         options.append(each)
-        return subscribe(delivery, each, *more)
+        return subscribe(delivery, each, **more)
 
     monkeypatch.setattr(Delivery, "subscribe", record)
     return options

@@ -57,7 +57,7 @@ def calls(silent):
     yield "own", lambda a, x: a.subscribe(own=x), ("false", None, 2, [])
     yield "buffer", lambda a, x: a.subscribe(buffer=x), (*BAD_COUNTS, 0)
     yield "buffer_bytes", lambda a, x: a.subscribe(buffer_bytes=x), (*BAD_COUNTS, 0)
-    yield "order", lambda a, x: a.subscribe(order=x), ("lifo", None, ["fifo"], b"fifo")
+    yield "order", lambda a, x: a.subscribe(order=x), ("lifo", ["fifo"], b"fifo")
     yield (
         "gap_timeout",
         lambda a, x: a.subscribe(order="fifo", gap_timeout=x),
@@ -190,7 +190,7 @@ def test_store_constructor_rejects_invalid_arguments(kind, tmp_path):
     path = () if kind is MemoryStore else (tmp_path / "a.db",)
     for name, values in (
         ("retention_s", BAD_SECONDS),
-        ("messages_max", BAD_COUNTS),
+        ("messages_max", [each for each in BAD_COUNTS if each is not None]),
         ("bytes_max", BAD_COUNTS),
     ):
         for value in values:

@@ -38,6 +38,7 @@ class Shop:
         self.calls, self.replicas, self.dead, self.losses = [], [], set(), Counter()
         self.sent, self.names = 0, itertools.count(1)
         self.before_call = None
+        self.after_start = lambda node: None
 
     def node(self, name, *, rejected=(), **options):
         """Return a node whose losses are added to `losses`."""
@@ -70,6 +71,7 @@ class Shop:
             )
             self.replicas.append(workers[-1])
             await node.start()
+            self.after_start(node)
         await asyncio.gather(*(each.node.ready(300) for each in workers))
         return workers
 

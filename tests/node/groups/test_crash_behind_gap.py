@@ -73,6 +73,8 @@ async def test_spares_change_nothing_while_their_sender_runs(cause, old_count, p
         await shop.open(store=None)
         restores = await hold_back_jobs(net, shop, await shop.add(old_count), cause)
         await asyncio.sleep(2)
+        if cause == "message":  # it fetches job 1 if an old replica supplies its baseline
+            shop.after_start = lambda node: restores.append(drop_second_message(node))
         (new,) = await asyncio.wait_for(shop.add(1), 10)
         await asyncio.sleep(3)
         if cause != "chunks":  # which the new replica fetches from the publisher
@@ -94,6 +96,7 @@ async def test_private_or_large_spare_runs_once(padding, is_crashed, private):  
         (old,) = await shop.add(1)
         (restore,) = await hold_back_jobs(net, shop, [old], "message")
         await shop.publish(2, topic="pay.new", padding=padding, interval_s=1)
+        shop.after_start = drop_second_message if is_crashed else shop.after_start
         await shop.add(1)
         if is_crashed:
             net.crash(web)

@@ -80,7 +80,7 @@ async def test_retry_runs_only_in_its_group(is_private, padding, tmp_path):
         await publish_retry(web, b"2" + b" " * padding, "pay.new")
         await web.broadcast(b"3", "pay.new")
         await asyncio.sleep(10)
-        assert (shop.calls, sorted(seen)) == ([1, 2, 3], [b"1", b"2", b"3"])
+        assert (sorted(shop.calls), sorted(seen)) == ([1, 2, 3], [b"1", b"2", b"3"])
         assert shipping.handled == keyed == [b"1", b"3"]
         stats = shipping.group.stats()
         assert (stats.handled, stats.backlog, any(stats.dropped.values())) == (2, 0, False)

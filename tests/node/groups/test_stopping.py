@@ -245,7 +245,7 @@ async def test_subscriber_without_a_group_reports_what_it_abandons(options):
             await asyncio.sleep(5.0)
             handled.append(message)
 
-        async with net.node("w", delegate=delegate) as node:
+        async with net.node("w#1", delegate=delegate) as node:
             node.subscriber("orders", slow, **options)
             await net.converged()
             await publish(net[0], 20)

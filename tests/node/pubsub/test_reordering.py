@@ -380,7 +380,7 @@ async def test_recent_messages_that_a_new_client_is_passed_are_sorted():
         recorder.deliver = lambda *arguments: deliveries.append(arguments)
         await gaps.publish(3)
         options = attrs.evolve(parse_options(None), is_client=True)
-        prices = inside.subscribe(gaps.reader, options)
+        prices = inside.subscribe(gaps.reader, options, from_start=True)
         for arguments in reversed(deliveries):
             prices.deliver(*arguments)
         assert numbers(await take_all(prices)) == [1, 2, 3]
