@@ -32,9 +32,8 @@ _reads: WeakKeyDictionary[asyncio.Task[object], WeakKeyDictionary[_Buffer, float
 _reads = WeakKeyDictionary()
 
 
-def is_read_by_current_task(buffer: _Buffer) -> bool:
-    """Return whether the current task has read `buffer`."""
-    task = asyncio.current_task()
+def is_read_by(task: asyncio.Task[object] | None, buffer: _Buffer) -> bool:
+    """Return whether `task` has read `buffer`."""
     return task is not None and buffer in _reads.get(task, ())
 
 

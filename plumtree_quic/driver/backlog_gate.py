@@ -6,10 +6,16 @@ from typing import TYPE_CHECKING
 import attrs
 
 from plumtree_quic.driver.link_stats import has_unacked_pushes
-from plumtree_quic.ids import MemberKey, NodeId
+from plumtree_quic.ids import MemberKey, NodeId, member_key
+from plumtree_quic.messages.broadcast import MAX_WAITERS
+from plumtree_quic.proto.flow.controller import QUERY_TIMEOUT_S
+from plumtree_quic.proto.flow.coverage import KEY_PREFIX_BYTES
 
 if TYPE_CHECKING:
     from plumtree_quic.driver.driver import Driver
+
+# A publisher that still waits has repeated its query by then.
+WAITER_TTL_S = 2 * QUERY_TIMEOUT_S
 
 
 @attrs.define(eq=False, repr=False)
@@ -22,6 +28,7 @@ class BacklogGate:
     """
 
     _driver: "Driver"
+    _waiters: dict[bytes, float] = attrs.field(factory=dict, init=False)
     admits: Callable[[tuple[NodeId, int], int, int], bool] = lambda *_: True
     backlog_fill: Callable[[], float] = lambda: 0.0
 
@@ -55,7 +62,31 @@ class BacklogGate:
         flow = self._driver.core.tracker.flow
         return flow.receivers.node_ids(flow.late)
 
+    # --- cycles -----------------------------------------------------------------------------------
+    #
+    # Flow queries carry the publishers that wait for their origin. A node that finds itself among
+    # them is in a cycle. This is edge chasing (Chandy, Misra and Haas, "Distributed Deadlock
+    # Detection", 1983).
+
+    def add_waiter(self, origin: NodeId) -> None:
+        """Record that `origin` waits for a reader that is itself waiting in `broadcast()`."""
+        key = member_key(origin)
+        upstream = self._driver.core.tracker.coverage.waiters_of(key)
+        for prefix in (*upstream, key[:KEY_PREFIX_BYTES]):
+            self._waiters.pop(prefix, None)
+            self._waiters[prefix] = self._driver.loop.time()
+        while len(self._waiters) > MAX_WAITERS:
+            del self._waiters[next(iter(self._waiters))]
+
+    def waiters(self) -> bytes:
+        """See `CoverageQueries.local_waiters`."""
+        since = self._driver.loop.time() - WAITER_TTL_S
+        return b"".join(prefix for prefix, at in self._waiters.items() if at > since)
+
     def is_waiting_for(self, member: NodeId, seconds: float) -> bool:
-        """Return whether `member` has left this node's messages unconfirmed for that long."""
-        flow = self._driver.core.tracker.flow
-        return member in flow.unconfirmed_members(sent_by=self._driver.loop.time() - seconds)
+        """Return whether this node waits for `member`, directly for that long or through others."""
+        core = self._driver.core
+        if core.key[:KEY_PREFIX_BYTES] in core.tracker.coverage.waiters_of(member_key(member)):
+            return True
+        sent_by = self._driver.loop.time() - seconds
+        return member in core.tracker.flow.unconfirmed_members(sent_by=sent_by)

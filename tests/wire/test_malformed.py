@@ -46,7 +46,7 @@ PACKED = {  # type byte -> the fields of a valid frame that is a msgpack array
     0x46: ((RECORD.raw,), (ALIVE.raw,), ("10.0.0.1:1",)),
 }
 # Including the optional fields. A newer minor version appends after them.
-COMPLETE = {**PACKED, 0x01: (*PACKED[0x01], b"\x00"), 0x15: (*PACKED[0x15], 1, None, False)}
+COMPLETE = {**PACKED, 0x01: (*PACKED[0x01], b"\x00"), 0x15: (*PACKED[0x15], 1, b"8 bytes.")}
 LISTS = {  # type byte -> one item of a frame that is a list
     0x04: ALIVE.raw,
     0x07: (b"leaf", b"intermediate"),
@@ -264,6 +264,8 @@ def test_too_many_items_are_rejected():
         assert_rejected(0x17, (KEY_A, EPOCH, 1, 1, keys))
     assert_rejected(0x17, (KEY_A, EPOCH, 1, 1, b""))
     assert_rejected(0x15, (*PACKED[0x15], 2))
+    for waiters in (None, b"7 bytes", bytes(8 * wire.frames.MAX_WAITERS + 8)):
+        assert_rejected(0x15, (*PACKED[0x15], 1, waiters))
     assert_rejected(0x14, b"")
     assert_rejected(0x14, bytes(2_048))
     assert_rejected(0x14, bytes(2_050))

@@ -13,6 +13,7 @@ from plumtree_quic.errors import ConfigError, WireError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.broadcast import (
     MAX_DIGEST_ROUND,
+    MAX_WAITERS,
     Announcement,
     Behind,
     Chunk,
@@ -226,7 +227,7 @@ MESSAGES = {
         times,
     ),
     CoverageQuery: st.builds(
-        lambda key, epoch, seq, number, wide, ms, more, since: CoverageQuery(
+        lambda key, epoch, seq, number, wide, ms, more, since, waiters: CoverageQuery(
             key,
             epoch,
             seq,
@@ -235,6 +236,7 @@ MESSAGES = {
             ms / 1000,
             min(seq + more, wire.values.MAX_SEQ),
             min(since, seq),
+            bytes(8 * waiters),
         ),
         keys,
         epochs,
@@ -244,6 +246,7 @@ MESSAGES = {
         st.integers(1, wire.frames.MAX_COVERAGE_MS),
         st.integers(0, wire.values.MAX_CHUNKS - 1),
         st.one_of(st.just(0), seqs),
+        st.integers(0, MAX_WAITERS),
     ),
     Behind: st.builds(
         Behind,

@@ -16,7 +16,7 @@ import attrs
 
 from plumtree_quic.api.buffer import MessageBuffer
 from plumtree_quic.concurrency.user_code import UserCall, blocked_call, current_call
-from plumtree_quic.concurrency.yielding import is_read_by_current_task
+from plumtree_quic.concurrency.yielding import is_read_by
 from plumtree_quic.config.patterns import PatternTree
 from plumtree_quic.driver.backlog_gate import BacklogGate
 from plumtree_quic.ids import NodeId
@@ -32,6 +32,12 @@ from plumtree_quic.store.contract import StoredBundle
 # publisher is then let through, but from CYCLE_FILL on only after HUNG_S.
 CYCLE_S = 0.1
 CYCLE_FILL = 0.75
+
+_Caller = tuple[asyncio.Task[Any] | None, UserCall | None]
+
+
+def _current_caller() -> _Caller:
+    return asyncio.current_task(), current_call.get() or blocked_call.get()
 
 
 @attrs.define(eq=False, repr=False)
@@ -60,10 +66,10 @@ class _Reader:
     def copy_taken(self) -> Collection[object]:
         return self.taken.copy()  # a subscriber's thread may be removing items
 
-    def is_caller(self, buffer: MessageBuffer[Any]) -> bool:
-        """Whether the running code is this reader's, so that waiting for it would deadlock."""
-        call = current_call.get() or blocked_call.get()
-        return is_read_by_current_task(buffer) or (call is not None and call in self.calls())
+    def is_caller(self, caller: _Caller, buffer: MessageBuffer[Any]) -> bool:
+        """Whether `caller` is this reader's code, so that waiting for it would deadlock."""
+        task, call = caller
+        return is_read_by(task, buffer) or (call is not None and call in self.calls())
 
 
 def describe_reader(
@@ -95,6 +101,8 @@ class SubscriberBackpressure:
         self._persistent: Persistent[str] = Persistent()
         # One entry for each broadcast of a reader that waits for a subscription of this node.
         self._waiting_locally: list[_Reader] = []
+        # The callers that wait in `broadcast()`, and the backlogs that each of them reads.
+        self._waiting: dict[_Caller, list[Backlog]] = {}
         gate.admits = self._admits
         gate.backlog_fill = self._fill
 
@@ -109,7 +117,13 @@ class SubscriberBackpressure:
         """Record items that have joined a long backlog."""
         now = time.monotonic()
         if reader not in self.backlogs:
-            self.backlogs[reader] = Backlog(buffer, reader.copy_taken, self._gate.max_lag_s, now)
+            backlog = Backlog(buffer, reader.copy_taken, self._gate.max_lag_s, now)
+            self.backlogs[reader] = backlog
+            # Such a wait is often the reason for the backlog.
+            for caller, backlogs in self._waiting.items():
+                if reader.is_caller(caller, buffer):
+                    backlog.waiting_calls += 1
+                    backlogs.append(backlog)
         self.backlogs[reader].on_added(items, now)
 
     def on_stored(self, stored: StoredBundle, subscriptions: SubscriptionRegistry) -> None:
@@ -160,7 +174,11 @@ class SubscriberBackpressure:
         self._update(now)
         is_admitted = True
         for reader, backlog in self.backlogs.items():
-            if not (backlog.admits(stream, first, last) or self._is_cycle(backlog, stream[0], now)):
+            if backlog.admits(stream, first, last):
+                continue
+            if backlog.waiting_calls:
+                self._gate.add_waiter(stream[0])
+            if not self._is_cycle(backlog, stream[0], now):
                 self._on_delay(reader, backlog, now)
                 is_admitted = False
         return is_admitted
@@ -185,17 +203,21 @@ class SubscriberBackpressure:
     # --- this node's broadcasts -------------------------------------------------------------------
 
     def _callers(self) -> list[_Reader]:
-        return [each for each, backlog in self.backlogs.items() if each.is_caller(backlog.buffer)]
+        caller = _current_caller()
+        backlogs = self.backlogs.items()
+        return [each for each, backlog in backlogs if each.is_caller(caller, backlog.buffer)]
 
     @contextlib.contextmanager
     def caller_waiting(self) -> Iterator[None]:
         """Wrap a wait in `broadcast()`. A reader that is the caller does not count as hung."""
-        backlogs = [self.backlogs[reader] for reader in self._callers()]
+        caller = _current_caller()
+        backlogs = self._waiting[caller] = [self.backlogs[reader] for reader in self._callers()]
         for backlog in backlogs:
             backlog.waiting_calls += 1
         try:
             yield
         finally:
+            del self._waiting[caller]
             for backlog in backlogs:
                 backlog.update(time.monotonic())
                 backlog.waiting_calls -= 1

@@ -242,7 +242,7 @@ def test_backpressure_passes_through_a_pipeline():
     run(scenario)
 
 
-@pytest.mark.parametrize("size", [1, 2, 3])
+@pytest.mark.parametrize("size", [1, 2, 3, 4])
 def test_subscribers_that_feed_each_other_in_a_ring_do_not_deadlock(size):
     async def scenario(net):
         payload = bytes(10_000)
@@ -263,7 +263,7 @@ def test_subscribers_that_feed_each_other_in_a_ring_do_not_deadlock(size):
             publish(node, 1_000, f"documents.{(index + 1) % size}", payload, batch=1)
             for index, node in enumerate(nodes)
         ]
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(25):  # before a reader would be left behind
             assert max(await asyncio.gather(*bursts)) < 10
             while receipts.total() < 1_000 * size:
                 await asyncio.sleep(1)

@@ -669,15 +669,17 @@ def restart_window(history, first, second):
 
 @excuses("duplicate")
 def overtook_a_backlog(history, first, second):
-    """A backlog starts at the first unstarted message, and later ones of other keys had finished.
+    """A backlog starts at the first unstarted message, and a later one had finished.
 
-    Manual: delivery.md#restarts.
+    That one had another key, or arrived first. Manual: delivery.md#restarts.
     """
     sent, process = first.sent, first.process
     is_keyed = "keys" in history.plan and process.name == "reader-2"
-    if is_keyed and first in history.calls_of(process.name, sent):
+    arrived_at = process.arrivals.get(sent.number, inf)
+    if first in history.calls_of(process.name, sent):
         for each in process.unstarted:
-            if each.publisher is sent.publisher and each.position < sent.position:
+            is_earlier = each.publisher is sent.publisher and each.position < sent.position
+            if is_earlier and (is_keyed or arrived_at < process.arrivals.get(each.number, -inf)):
                 yield attrs.evolve(events.end_of(process), began_at=each.began_at)
 
 
