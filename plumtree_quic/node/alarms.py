@@ -1,5 +1,6 @@
 """Turns loss counters into alarms. Every increase is one, unless it is known to be harmless."""
 
+import time
 from collections.abc import Mapping, Sequence
 
 import attrs
@@ -20,6 +21,9 @@ _EXPIRED_REASONS = ("gate_refused", "tree_stale", "tree_forgotten")
 # Limits on the rejected messages that are remembered. The others raise an alarm. Not tuned.
 MAX_EXCUSED_STREAMS = 1_024
 MAX_EXCUSED_RANGES = 256
+# For how long a reported loss of an outage raises no second alarm. Only a peer's unsigned claim
+# says which messages those are, so a false one must not hide real losses for good. Not tuned.
+RECOUNT_WINDOW_S = 600.0
 
 
 @attrs.define(eq=False, repr=False)
@@ -33,6 +37,9 @@ class Alarms:
     _expired_count: int = 0
     # Rejected messages stay missing. These had their alarm, or need none, so their gap raises none.
     _excused: dict[StreamKey, Intervals] = attrs.field(factory=dict)
+    # So do the lost messages of an outage, if their stream was unknown and so has no baseline.
+    _outage_losses: dict[StreamKey, Intervals] = attrs.field(factory=dict)
+    _outage_lost_at: float = 0.0
 
     def on_missed(self, missed: Missed) -> None:
         """Judge the increase of a counter, before the next `poll`."""
@@ -70,6 +77,10 @@ class Alarms:
         """Judge messages from the time in which the node was stopped, which no peer has."""
         if not self.consumers.need_outage(stream, gaps):
             self.watch.excuse("tree_ids_missed", min(MAX_COUNT, Intervals.of(gaps).size))
+            return
+        self._outage_lost_at = time.monotonic()
+        for gap in gaps:
+            _remember(self._outage_losses, stream, gap)
 
     def _on_gaps(self, missed: Missed) -> None:
         if self._resumption.is_outage(missed.stream, missed.gaps):
@@ -80,16 +91,16 @@ class Alarms:
             is_needed = not is_forgotten and self.consumers.need(missed)
         if not is_needed:
             self.watch.excuse(missed.reason, missed.count)
-        elif (excused := self._excused.get(missed.stream)) is not None:
-            spans = [span for gap in missed.gaps for span in excused.within(*gap)]
+            return
+        if time.monotonic() - self._outage_lost_at > RECOUNT_WINDOW_S:
+            self._outage_losses.clear()
+        tables = (self._excused, self._outage_losses)
+        known = [table[missed.stream] for table in tables if missed.stream in table]
+        if spans := [span for seqs in known for gap in missed.gaps for span in seqs.within(*gap)]:
             self.watch.excuse(missed.reason, Intervals.of(spans).size)
 
     def _excuse_gap(self, bundle: Bundle) -> None:
-        excused = self._excused.setdefault((bundle.origin, bundle.epoch), Intervals())
-        if len(excused) < MAX_EXCUSED_RANGES:
-            excused.add(bundle.first, bundle.last)
-        if len(self._excused) > MAX_EXCUSED_STREAMS:
-            del self._excused[next(iter(self._excused))]
+        _remember(self._excused, (bundle.origin, bundle.epoch), (bundle.first, bundle.last))
 
     def poll(self, stats: Mapping[str, int], now: float, *, is_last: bool) -> list[Loss]:
         """See `LossWatch.poll`."""
@@ -101,3 +112,11 @@ class Alarms:
     def stats(self) -> dict[str, int]:
         """Return cumulative counters."""
         return {"bundles_expired": self._expired_count}
+
+
+def _remember(table: dict[StreamKey, Intervals], stream: StreamKey, span: Range) -> None:
+    seqs = table.setdefault(stream, Intervals())
+    if len(seqs) < MAX_EXCUSED_RANGES:
+        seqs.add(*span)
+    if len(table) > MAX_EXCUSED_STREAMS:
+        del table[next(iter(table))]

@@ -6,9 +6,11 @@ from collections import Counter
 import pytest
 
 from plumtree_quic import Delegate, MemoryStore, PlumtreeConfig
+from plumtree_quic.messages.broadcast import Digest
+from plumtree_quic.node.alarms import RECOUNT_WINDOW_S
 from plumtree_quic.testing import cluster
 from tests.rigs.instances import Disk
-from tests.rigs.private import virtual
+from tests.rigs.private import filter_frames, virtual
 
 CONFIG = PlumtreeConfig()
 # The last three are still in the caches when a node returns after all five.
@@ -99,6 +101,28 @@ async def test_reports_a_publisher_that_every_peer_has_forgotten(has_disk, outag
             await script.broadcast_many(EVENTS, "events")
         await asyncio.sleep(outage_s)
         await audit.start(wait_s=200)
+        assert audit.alarms["tree_ids_missed"] == expected
+
+
+@pytest.mark.parametrize(("revealed_after_s", "expected"), [(100, 5), (RECOUNT_WINDOW_S + 100, 10)])
+@virtual
+async def test_loss_that_soon_turns_into_a_gap_raises_one_alarm(revealed_after_s, expected):
+    async with cluster(1, config=CONFIG) as net:
+        audit = Service(net)
+        await audit.start()
+        await audit.stop()
+        await net[0].broadcast_many(EVENTS, "events")
+        await asyncio.sleep(100)
+        await audit.start(wait_s=0)
+        # As on a slow link, the node has no baseline, and so does not know the publisher's stream.
+        restore = filter_frames(audit.node, lambda _, frame: type(frame) is not Digest)
+        await asyncio.sleep(revealed_after_s)
+        assert audit.alarms["tree_ids_missed"] == 5
+        await net[0].broadcast(b"new", "events")
+        await asyncio.sleep(1)
+        restore()
+        await asyncio.sleep(200)
+        assert audit.handled == [b"new"]
         assert audit.alarms["tree_ids_missed"] == expected
 
 
