@@ -36,6 +36,7 @@ from plumtree_quic.node.pubsub.readers import Ranges, Reader
 from plumtree_quic.node.pubsub.subscription import (
     AnySubscription,
     buffered_messages,
+    held_messages,
     reordered_messages,
 )
 from plumtree_quic.store.contract import MessageStore, Page, StreamKey
@@ -178,7 +179,7 @@ class Handover:
                 messages = buffered_messages(subscription) + buffered_messages(last)
             else:
                 continue
-            messages += reordered_messages(last)
+            messages += held_messages(last)
             end, spanning = self._end_of(last, self._delivery.next_offset_of(last))
             # An iterator receives until the node has left. Like what a closed subscriber misses in
             # that time, those messages are no backlog to raise an alarm about.

@@ -203,5 +203,23 @@ async def test_iterator_reports_an_overdue_gap_whose_repair_resumes_after_the_le
             patch.setattr(Streams, "expects_more", lambda *_: True)  # a peer offers the message
             await reader.node.shutdown()
         await reader.start(settle_s=test_graceful.SETTLE_S)
-        assert reader.received == [b"1", b"3"]
+        # The held message is a backlog, which this reader also drains after the stop.
+        assert reader.received == [b"1", b"3", b"3"]
         assert [(gap.first, gap.last) for gap in reader.alarms if type(gap) is Gap] == [(2, 2)]
+
+
+@virtual
+async def test_unread_iterator_hands_over_what_it_holds_behind_a_lost_message():
+    async with testing.cluster(2, config=test_graceful.CONFIG) as net:
+        reader = await test_graceful.Reader(net, is_iterator=True).start(settle_s=3)
+        withhold_message(reader.node, net[0], 2)
+        for payload in (b"1", b"2", b"3"):
+            await net[0].broadcast(payload, "news")
+            await asyncio.sleep(0.1)
+        filter_frames(reader.node, lambda _, frame: not isinstance(frame, Digest | IHave))
+        await asyncio.sleep(HOLD_GRACE_S + 10)  # until no peer offers the message
+        reader.task.cancel()
+        await reader.leave()
+        assert reader.received == [b"1"]
+        await reader.start(settle_s=test_graceful.SETTLE_S)
+        assert reader.received == [b"1", b"3"]

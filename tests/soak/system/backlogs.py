@@ -58,12 +58,12 @@ class Backlogs:
         await asyncio.sleep(SPREAD_S)
 
     async def _until_quiet(self):
-        """Wait until the nodes have rejoined, and the readers' retries have ended."""
+        """Wait until the nodes have rejoined, and the readers' retries and gaps have ended."""
         history = self._history
         while self._deployment.now() < SPREAD_S + max(
             [
                 *(each.healed_at + each.rejoin_s for each in history.partitions),
-                *(each.ended_at for each in history.slowdowns),
+                *(each.ended_at + self._plan.cache_ttl_s for each in history.slowdowns),
                 *(call.started_at for call in history.all_calls("reader-2")),
             ],
             default=-inf,
