@@ -309,7 +309,7 @@ async def measure(run: Run, replica_count: int, problems: list[str]) -> dict[str
         await web.call("drain")
         for each in replicas:
             await each.call("save_calls")
-            calls = list(map(int.__add__, calls, (folder / "calls").read_bytes()))
+            calls = list(map(int.__add__, calls, (folder / "calls").read_bytes(), strict=True))
         phases["drain"] = phase(started_at, web, *replicas)
         if count := run.jobs - calls.count(1):
             problems.append(f"{count:,} jobs did not run exactly once")

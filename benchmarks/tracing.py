@@ -87,7 +87,7 @@ async def main(directory):
                         continue
                     costs = (await broadcast_us(node, span), deliver_us(node, span))
                     before = best.get((name, kind), costs)
-                    best[name, kind] = tuple(map(min, before, costs))
+                    best[name, kind] = tuple(map(min, before, costs, strict=True))
                     await asyncio.sleep(0)
     print(f"{'node':<10} {'message':<12} {'publish':>9} {'deliver':>9}")
     for (name, kind), (publish, deliver) in best.items():

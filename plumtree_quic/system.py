@@ -306,7 +306,7 @@ def is_clock_synchronized() -> bool | None:
     try:
         if getattr(ctypes.CDLL(None), "ntp_adjtime" if _IS_MACOS else "adjtimex")(timex) < 0:
             return None
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return None
     return not _TIMEX.unpack_from(timex)[-1] & _STA_UNSYNC
 
@@ -355,7 +355,7 @@ def sampled_cpu_s() -> dict[str, float]:
         # The first three columns are user, nice and system time: proc_stat(5).
         ticks = sum(int(each) for cpu in os.sched_getaffinity(0) for each in rows[f"cpu{cpu}"][:3])
         return {"own": time.clock_gettime(_CPUCLOCK_PROF), "all": ticks / os.sysconf("SC_CLK_TCK")}
-    except (OSError, KeyError, ValueError):
+    except OSError, KeyError, ValueError:
         return {}
 
 
@@ -374,7 +374,7 @@ def process_state(pid: int) -> str:
             return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
         command = ["/bin/ps", "-o", "state=", "-p", str(pid)]
         state = subprocess.check_output(command, text=True, timeout=1)  # noqa: S603
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""
     return state.strip()[:1].replace("U", "D")
 
@@ -424,10 +424,10 @@ SYNCHRONIZE_CLOCK = (
 EXTRAS = {
     "admin": ("aiohttp>=3.14.4", "prometheus_client>=0.23.1"),
     "cli": ("click>=8.3.3", "rich>=13.9"),
-    "sim": ("matplotlib>=3.10.5",),
+    "sim": ("matplotlib>=3.11.2",),
     "tracing": ("opentelemetry-api>=1.30", "opentelemetry-sdk>=1.30"),
     "turbo": ("qh3==2.1.2",),
-    "typed": ("msgspec>=0.20",),
+    "typed": ("msgspec>=0.22",),
 }
 """The requirements of each extra, copied from pyproject.toml: a source tree has no metadata."""
 

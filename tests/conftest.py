@@ -25,7 +25,7 @@ gc.set_threshold(20_000)
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# Since Python 3.12. Programs under test fork with threads on purpose, as real hosts do.
+# Programs under test fork with threads on purpose, as real hosts do.
 os.environ.setdefault("PYTHONWARNINGS", "ignore:This process:DeprecationWarning")
 
 if sys.platform == "darwin":
@@ -86,7 +86,7 @@ def start_tasks_eagerly():
 
 def pytest_addoption(parser):
     parser.addoption("--uvloop", action="store_true", help="run only the async tests, on uvloop")
-    parser.addoption("--eager", action="store_true", help="start tasks eagerly (Python 3.12+)")
+    parser.addoption("--eager", action="store_true", help="start tasks eagerly")
 
 
 def pytest_configure(config):

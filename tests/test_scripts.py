@@ -40,7 +40,7 @@ def clone(tmp_path):
 
 def shell(clone, command):
     python = str(clone.parent / "fake python")
-    env = {**os.environ, "PYTHON": python, "NEWEST_PYTHON": python, "CALLS": str(clone / "calls")}
+    env = {**os.environ, "PYTHON": python, "CALLS": str(clone / "calls")}
     return subprocess.run(
         ["bash", "-c", command], cwd=clone, env=env, capture_output=True, text=True, check=False
     )
@@ -89,7 +89,7 @@ def test_copy_in_another_project_installs_nothing(clone):
 @pytest.mark.parametrize("kind", ["broken", "without pip", "linked"])
 @pytest.mark.parametrize(
     ("name", "command"),
-    [(".venv", "mkcerts a"), (".venv/newest", "test --all"), (".venv-fuzz", "soak fuzz")],
+    [(".venv", "mkcerts a"), (".venv-fuzz", "soak fuzz")],
 )
 def test_foreign_environment_is_left_alone(clone, tmp_path, name, command, kind):
     if name != ".venv":
@@ -124,7 +124,7 @@ def test_foreign_environment_with_pip_is_used_but_not_adopted(clone):
 
 def test_half_created_environment_is_rebuilt_around_a_nested_one(clone):
     assert "python3-venv" in shell(clone, "FAIL_VENV=1 scripts/mkcerts a").stderr
-    package = add_package(clone / ".venv/newest")
+    package = add_package(clone / ".venv/nested")
     assert_runs(clone)
     assert package.exists()
 

@@ -19,7 +19,7 @@ def issue(directory: Path, names: list[str]) -> None:
     constraints = x509.BasicConstraints(ca=True, path_length=0)
     ca = _builder(ca_name, ca_name, ca_key).add_extension(constraints, critical=True)
     ca = ca.add_extension(_usage(key_cert_sign=True, crl_sign=True), critical=True)
-    # Since Python 3.13, `ssl` rejects certificates that lack key identifiers.
+    # `ssl` rejects certificates that lack key identifiers.
     ca_key_id = x509.SubjectKeyIdentifier.from_public_key(ca_key.public_key())
     issuer_key_id = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(ca_key_id)
     ca = ca.add_extension(ca_key_id, critical=False)

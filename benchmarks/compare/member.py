@@ -9,7 +9,6 @@ itself. Commands arrive on stdin and replies go to stdout, as one JSON object pe
 import array
 import asyncio
 import contextlib
-import ctypes
 import importlib
 import json
 import os
@@ -26,7 +25,6 @@ NUMBER_BYTES = 4
 DURATION = struct.Struct("!d")
 # Messages per call, for a system with the option "batch".
 BATCH_SIZE = 1_000
-TFD_TIMER_ABSTIME = 1
 
 
 class Arrivals:
@@ -75,15 +73,9 @@ class Timer:
     """
 
     def __init__(self) -> None:
-        self._libc = ctypes.CDLL(None, use_errno=True)  # `os` has timerfd only since Python 3.13
-        self._fd = self._call("timerfd_create", time.CLOCK_MONOTONIC, os.O_CLOEXEC)
+        self._fd = os.timerfd_create(time.CLOCK_MONOTONIC)
         self._expired = asyncio.Event()
         asyncio.get_running_loop().add_reader(self._fd, self._on_expired)
-
-    def _call(self, function: str, *arguments: object) -> int:
-        if (result := getattr(self._libc, function)(*arguments)) < 0:
-            raise OSError(ctypes.get_errno(), f"{function} failed")
-        return result
 
     def _on_expired(self) -> None:
         os.read(self._fd, 8)
@@ -92,8 +84,7 @@ class Timer:
     async def sleep_until(self, due_at: float) -> None:
         if due_at <= time.monotonic():
             return
-        itimerspec = struct.pack("4l", 0, 0, *divmod(int(1e9 * due_at), 10**9))
-        self._call("timerfd_settime", self._fd, TFD_TIMER_ABSTIME, itimerspec, None)
+        os.timerfd_settime(self._fd, flags=os.TFD_TIMER_ABSTIME, initial=due_at)
         self._expired.clear()
         await self._expired.wait()
 

@@ -305,7 +305,7 @@ def _run_row(parent: Connection, load: Load, is_simulated: bool, best_s: float) 
         try:
             parent.send(None)
             parent.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             sys.exit(1)
 
     with checkout_on_path(load):

@@ -61,5 +61,5 @@ def get_peer_pid(connection: socket.socket) -> int:
 def _groups_of_user(uid: int, gid: int) -> tuple[int, ...]:
     try:
         return tuple(os.getgrouplist(pwd.getpwuid(uid).pw_name, gid))
-    except (KeyError, OSError):
+    except KeyError, OSError:
         return ()

@@ -62,7 +62,7 @@ class WorkerPool(Generic[_T]):
     def _on_done(self, task: asyncio.Task[bool]) -> None:
         try:
             is_handled = task.result()
-        except (asyncio.CancelledError, KeyboardInterrupt, SystemExit):
+        except asyncio.CancelledError, KeyboardInterrupt, SystemExit:
             # Retrieving it also removes it from the task, to which its traceback refers.
             is_handled = False
         except BaseException:

@@ -318,7 +318,7 @@ def _first_to_expire(
         return first_to_expire(
             leaf, chain, anchors, revocation, datetime.datetime.now(datetime.UTC)
         )
-    except (CredentialsError, CheckFailed):
+    except CredentialsError, CheckFailed:
         return min((leaf, *chain), key=lambda cert: cert.not_valid_after_utc)
 
 

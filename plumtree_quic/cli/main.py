@@ -159,7 +159,7 @@ def run(arguments: Sequence[str]) -> int:
         message = re.sub(r"(?s)(unexpected extra arguments?) \(.*", r"\1", error.format_message())
         _print_error(message.rstrip(".") + _help_hint(error))
         return error.exit_code
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         return 130
     except PlumtreeError as error:  # first, because a TimedOut is an OSError too
         _print_error(str(error))

@@ -115,7 +115,7 @@ def _encode(key: str, value: object, as_json: bool) -> bytes:
             return base64.b64decode(value[_BINARY], validate=True)
         text = value if isinstance(value, str) else _to_json(value)
         return text.encode(errors="surrogateescape")  # as 0.3.0 exported binary values
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ConfigError(f"the value of {quote(key)} is not valid text, JSON or base64") from None
 
 

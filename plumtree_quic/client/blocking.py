@@ -358,7 +358,7 @@ class Client:
             try:
                 # The subscriber's thread must not import it; see preload.py.
                 import asyncio  # noqa: F401
-            except (ImportError, OSError):
+            except ImportError, OSError:
                 is_async = check_function("function", receive, "message")
                 if is_async:
                     raise

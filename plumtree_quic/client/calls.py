@@ -170,7 +170,7 @@ async def _query_publishes(
         call = session.start(fields | {"timeout": remaining_s})
         try:
             responses.append((await connection.wait_call(call, deadline)).response)
-        except (LinkError, ReplyLost):
+        except LinkError, ReplyLost:
             if session.is_open and not session.is_frozen:
                 raise
             # The original error would describe this query rather than the message.
@@ -219,9 +219,9 @@ def accepted_by(
     async def operation(connection: Connection, timeout_s: float) -> None:
         try:
             await _query_publishes(connection, queries, timeout_s)
-        except (NotCovered, ReplyLost):
+        except NotCovered, ReplyLost:
             raise
-        except (LinkError, TimedOut):
+        except LinkError, TimedOut:
             # The query was queued for too long, or the node is stalled. "Nothing was sent" would
             # invite the caller to publish the message again.
             text = f"group {group!r} did not confirm the message within {timeout_s:g} s"

@@ -50,7 +50,7 @@ _FALLBACK_FDS = 1_024
 _ForkHook = Callable[[], Iterable[OpenResource] | None]
 
 # Maps id(owner) to (owner, unbound hook); id() because an application's subclass may be unhashable.
-# WeakMethod is not used, because its callback can raise at exit in Python 3.14.
+# WeakMethod is not used, because its callback can raise at exit.
 _fork_hooks: dict[
     int, tuple[weakref.ref[object], Callable[[Any], Iterable[OpenResource] | None]]
 ] = {}

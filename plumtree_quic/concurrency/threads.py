@@ -111,7 +111,7 @@ class _OneShotExecutor(Executor):
         thread = threading.Thread(target=run, name=self._name)
         try:
             thread.start()
-        except RuntimeError:  # Python 3.12 cannot start threads during interpreter exit
+        except RuntimeError:  # threads cannot start during interpreter exit
             run()
         else:
             self.thread = thread

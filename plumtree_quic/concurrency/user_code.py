@@ -4,8 +4,8 @@ An `async def` runs on the node's event loop. Any other function runs in a threa
 an awaitable (as a decorated `async def` does), that is awaited on the loop.
 
 An exception refers to the frame that raised it, with its local variables, and through `f_back` to
-the frames of all callers. On Python 3.12, those include the awaiting coroutines and the event
-loop's own frames, which refer to the task. So a caller must delete its references to the exception
+the frames of all callers. Those can include the awaiting coroutines and the event loop's own
+frames, which refer to the task. So a caller must delete its references to the exception
 before it returns, and must not leave it in the task. Otherwise they form a cycle, and the failed
 call's objects stay in memory until the next full garbage collection.
 """
@@ -13,8 +13,8 @@ call's objects stay in memory until the next full garbage collection.
 import contextlib
 import inspect
 import logging
-import sys
 import weakref
+from annotationlib import Format
 from collections.abc import Awaitable, Callable
 from contextvars import Context, ContextVar
 from types import CoroutineType
@@ -89,11 +89,7 @@ def discard(result: object) -> None:
 
 def signature_of(function: Callable[..., object]) -> inspect.Signature:
     """Like `inspect.signature`, but an annotation may use a name that is not defined."""
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        return inspect.signature(function, annotation_format=Format.FORWARDREF)
-    return inspect.signature(function)
+    return inspect.signature(function, annotation_format=Format.FORWARDREF)
 
 
 def check_function(label: str, function: object, *arguments: str) -> bool:

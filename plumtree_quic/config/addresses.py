@@ -76,7 +76,7 @@ def numeric_address(text: str) -> Address | None:
     try:
         host, port = parse_address(text)
         is_ipv6 = ipaddress.ip_address(host).version == 6
-    except (ConfigError, ValueError):
+    except ConfigError, ValueError:
         return None
     return (host, port) if port and is_ipv6 == text.startswith("[") else None
 

@@ -128,7 +128,7 @@ def check_number(name: str, value: object, requirement: str, *, minimum: float =
     """Convert `value` to a float of at least `minimum`. Infinity is allowed."""
     try:
         number = math.nan if isinstance(value, _NOT_NUMBERS) else float(value)  # type: ignore[arg-type]
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         number = math.nan
     if number >= minimum:
         return number

@@ -66,7 +66,7 @@ def split_list(text: str) -> tuple[str, ...]:
     if text.startswith("["):
         try:
             entries = json.loads(text)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             entries = None
         if isinstance(entries, list) and all(isinstance(entry, str) for entry in entries):
             text = " ".join(entries)

@@ -5,11 +5,7 @@ from math import inf
 from plumtree_quic import structs
 from plumtree_quic.messages.direct import DirectKind
 
-# Looking up an enum member is slow before Python 3.12.
 _CALLS = (DirectKind.CALL, DirectKind.REQUEST)
-_REPLY = DirectKind.REPLY
-_LARGE_REPLY = DirectKind.LARGE_REPLY
-_MESSAGE = DirectKind.MESSAGE
 
 
 @structs.define
@@ -27,8 +23,8 @@ class SmallTraffic:
         """
         if kind in _CALLS:
             self._has_small_call = True
-        elif kind is _LARGE_REPLY:
+        elif kind is DirectKind.LARGE_REPLY:
             self._has_small_call = False
-        elif kind is _MESSAGE or (kind is _REPLY and self._has_small_call):
+        elif kind is DirectKind.MESSAGE or (kind is DirectKind.REPLY and self._has_small_call):
             self._has_small_call = False
             self.seen_at = now

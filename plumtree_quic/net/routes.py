@@ -31,7 +31,7 @@ def _find_problem(listen_host: str, address: Address) -> str:
         return f"{LINK_LOCAL_PROBLEM}; use another address of that machine"
     try:
         sock = open_socket(listen_host, 0)
-    except (LinkError, OSError):
+    except LinkError, OSError:
         return ""  # this says nothing about the route
     with sock:
         source = ipaddress.ip_address(sock.getsockname()[0])

@@ -75,7 +75,7 @@ class Siblings:
         try:
             marker = json.loads(read_file(directory / MARKER_FILE, MAX_MARKER_BYTES))
             return all(marker[name] == value for name, value in self._marker().items())
-        except (ValueError, RecursionError, TypeError, KeyError):
+        except ValueError, RecursionError, TypeError, KeyError:
             raise OSError(f"the file {MARKER_FILE!r} is corrupt") from None
 
     def unused(self) -> list[Path]:

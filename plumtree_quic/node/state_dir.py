@@ -306,7 +306,7 @@ def _decode_peers(content: bytes) -> tuple[ClusterId, list[object]]:
         raise _InvalidPeersFile("it is corrupt: checksum mismatch")
     try:
         value = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise _InvalidPeersFile("it is corrupt: invalid JSON") from None
     match value:
         case {"trust_domain": str(trust_domain), "cluster": str(cluster), "peers": [*entries]}:
@@ -318,7 +318,7 @@ def read_cluster_of_peers(directory: Path) -> ClusterId | None:
     """Return the cluster that a directory's peers file names, or None without a usable file."""
     try:
         return _decode_peers(read_file(directory / PEERS_FILE, MAX_FILE_BYTES))[0]
-    except (OSError, _InvalidPeersFile):
+    except OSError, _InvalidPeersFile:
         return None
 
 

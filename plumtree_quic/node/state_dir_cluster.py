@@ -70,7 +70,7 @@ def _read(path: Path) -> ClusterId:
     try:
         value = json.loads(content)
         return ClusterId(value["trust_domain"], value["cluster"])
-    except (ValueError, RecursionError, TypeError, KeyError):
+    except ValueError, RecursionError, TypeError, KeyError:
         raise OSError("it is corrupt") from None
 
 

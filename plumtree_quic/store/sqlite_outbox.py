@@ -236,7 +236,7 @@ def _row_checksum(origin: bytes, epoch: int, first: int, header: bytes, raw: byt
 def _is_intact(columns: Columns) -> bool:
     try:
         return bool(_row_checksum(*columns[1:-1]) == columns[-1])
-    except (TypeError, struct.error):
+    except TypeError, struct.error:
         return False
 
 

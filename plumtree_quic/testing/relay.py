@@ -96,7 +96,7 @@ class Relay:
         for _ in range(DATAGRAMS_PER_WAKEUP):
             try:
                 data, address = proxy.recvfrom(MAX_DATAGRAM_BYTES)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 return
             except OSError:  # ICMP error for an earlier packet whose receiver has stopped
                 continue

@@ -81,7 +81,7 @@ def read_headers(packed: bytes) -> dict[str, str]:
             if not colon or name in headers or not _NAME.match(name):
                 return {}
             headers[name] = check_text(value, MAX_HEADERS_BYTES)
-    except (UnicodeDecodeError, ConfigError):
+    except UnicodeDecodeError, ConfigError:
         return {}
     return headers
 

@@ -42,7 +42,7 @@ def read_data(packed: bytes) -> dict[str, Any]:
         data = json.loads(
             packed.decode(), parse_constant=_reject_constant, parse_float=_parse_finite
         )
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return data if isinstance(data, dict) else {}
 

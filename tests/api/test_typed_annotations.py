@@ -1,7 +1,6 @@
 """Functions and classes whose annotations use names that are imported only for type checkers.
 
-Python 3.14 defers annotations by itself. Older versions run the same source with the `__future__`
-import, which must behave the same.
+Deferred annotations and those of the `__future__` import must behave the same.
 """
 
 import __future__
@@ -82,12 +81,11 @@ def too_many(message: Message, other: Missing) -> None: ...
 """
 
 
-@pytest.fixture
-def app(monkeypatch):
+@pytest.fixture(params=[0, __future__.annotations.compiler_flag], ids=["deferred", "future"])
+def app(request, monkeypatch):
     module = types.ModuleType("deferred_app")
     monkeypatch.setitem(sys.modules, module.__name__, module)
-    flags = __future__.annotations.compiler_flag if sys.version_info < (3, 14) else 0
-    exec(compile(SOURCE, "deferred_app.py", "exec", flags), vars(module))
+    exec(compile(SOURCE, "deferred_app.py", "exec", request.param), vars(module))
     return module
 
 

@@ -34,7 +34,7 @@ def signal_child(signum, is_early):
             os.write(write_fd, b"!")
             for _ in range(0 if is_early else 2_000):
                 time.sleep(0.01)
-                # Runs pending handlers. Python 3.13 and later may not, after a fork in a thread.
+                # Runs pending handlers. Python may not, after a fork in a thread.
                 signal.pthread_sigmask(signal.SIG_BLOCK, ())
         except KeyboardInterrupt:
             os._exit(-signal.SIGINT % 256)

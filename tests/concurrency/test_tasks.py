@@ -25,11 +25,10 @@ def test_package_starts_its_tasks_with_spawn():
 async def test_task_of_a_delegate_callback_starts_after_the_callback():
     history = []
     tasks = []
-    eager = getattr(asyncio, "eager_task_factory", None)  # Python 3.11 has none
 
     def factory(loop, coro, **options):
         history.append("created")
-        return eager(loop, coro, **options) if eager else asyncio.Task(coro, loop=loop, **options)
+        return asyncio.eager_task_factory(loop, coro, **options)
 
     async def greet():
         history.append("started")

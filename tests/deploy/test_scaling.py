@@ -36,7 +36,7 @@ class Traffic:
         try:
             for message in stream(self._socket, None):
                 self.received.add(base64.b64decode(message["payload"]).decode())
-        except (PlumtreeError, OSError):
+        except PlumtreeError, OSError:
             pass  # the pod has exited
 
     def _publish(self):
@@ -47,7 +47,7 @@ class Traffic:
                 send_request(
                     self._socket, {"op": "publish", "topic": "", "bytes": len(text)}, text.encode()
                 )
-            except (PlumtreeError, OSError):
+            except PlumtreeError, OSError:
                 return  # the pod is leaving and rejected this message
             self.sent.append(text)
 

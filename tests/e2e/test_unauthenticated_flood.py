@@ -38,7 +38,7 @@ def send_half_open(address, count):
             sock.send(first.packet(hello, to=cid, source=b"attacker", number=0))
             try:
                 retry = header_of(sock.recv(2048))
-            except (TimeoutError, ConnectionError):
+            except TimeoutError, ConnectionError:
                 continue
             second = Initials(retry.source_cid, from_dialer=True)
             sock.send(

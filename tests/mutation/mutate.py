@@ -508,7 +508,7 @@ ALSO = (
     (
         _ADMISSION,
         "action := quota.charge(message, now)",
-        "action := ACCEPT",
+        "action := QuotaAction.ACCEPT",
     ),
     (
         "plumtree_quic/driver/auth/keys.py",
@@ -579,13 +579,13 @@ ALSO = (
     ("plumtree_quic/net/engine/aioquic/connection.py", "<= MAX_RETRY_TOKEN_BYTES", "<= 10_000"),
     (
         "plumtree_quic/net/engine/aioquic/connection.py",
-        "reason_phrase=sanitize_reason(reason_phrase)",
-        "reason_phrase=reason_phrase",
+        "_close(reason_phrase=sanitize_reason(reason_phrase)",
+        "_close(reason_phrase=reason_phrase",
     ),
     (
         "plumtree_quic/net/engine/aioquic/connection.py",
-        "reason_phrase = sanitize_reason(self._close_event.reason_phrase)",
-        "reason_phrase = self._close_event.reason_phrase",
+        "_set_closing_event(reason_phrase=sanitize_reason(reason_phrase)",
+        "_set_closing_event(reason_phrase=reason_phrase",
     ),
     (
         "plumtree_quic/net/engine/aioquic/connection.py",

@@ -83,7 +83,7 @@ asyncio.run(main())
 def _needs_a_namespace():
     try:
         subprocess.run([*NAMESPACE, "true"], check=True, capture_output=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip("cannot create a network namespace")
 
 

@@ -195,7 +195,7 @@ async def test_oversized_packet_is_dropped_instead_of_fragmented():
     namespace = ["unshare", "--net", *AS_ROOT]
     try:
         subprocess.run([*namespace, "ip", "link"], check=True, capture_output=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip("cannot create a network namespace")
     done = subprocess.run(
         [*namespace, sys.executable, "-c", OVERSIZED], capture_output=True, text=True, check=True

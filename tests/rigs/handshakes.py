@@ -122,8 +122,5 @@ def handshake_with(cert, *, evil_is, ours=None, pair_options=None, **evil):
 
 def buffered_bytes(receiver):
     """Return the memory that a stream uses for out-of-order data, in our buffer and aioquic's."""
-    if hasattr(receiver, "_chunks"):
-        theirs = sum(len(chunk.data) for chunk in receiver._chunks)
-    else:  # aioquic 1.10
-        theirs = len(receiver._buffer)
+    theirs = sum(len(chunk.data) for chunk in receiver._chunks)
     return theirs + sum(map(len, getattr(receiver, "_blocks", {}).values()))

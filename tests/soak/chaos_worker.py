@@ -151,7 +151,7 @@ class Worker:
         """Await `work`, and log any unexpected error so that the run fails."""
         try:
             await work
-        except (NodeClosed, JoinError):
+        except NodeClosed, JoinError:
             pass  # shutting down, or the join is being retried in the background
         except Exception as error:
             self.record("failed", repr(error))

@@ -160,7 +160,7 @@ class Log:
         try:
             kind, *fields = json.loads(line)
             entry = ENTRIES[kind](*fields)
-        except (ValueError, TypeError, KeyError):
+        except ValueError, TypeError, KeyError:
             self.torn += 1
             return
         if isinstance(entry, Delivered | Acked | Gap | Member):

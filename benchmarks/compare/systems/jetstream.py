@@ -70,7 +70,7 @@ class Member:
                     storage=api.StorageType.FILE,
                     num_replicas=self._options.get("stream_replicas"),
                 )
-            except (TimeoutError, errors.APIError):
+            except TimeoutError, errors.APIError:
                 if time.monotonic() > deadline:
                     raise
             await asyncio.sleep(0.5)

@@ -37,8 +37,8 @@ def _use_validation_aliases(value: Any, data: Any, keep_output: bool) -> Any:
         if len(items) != len(data):
             return data
         if isinstance(data, list):
-            return list(map(convert, items, data))
-        return dict(zip(data, map(convert, items, data.values()), strict=True))
+            return list(map(convert, items, data, strict=True))
+        return dict(zip(data, map(convert, items, data.values(), strict=True), strict=True))
     config = getattr(value, "model_config", None) or getattr(value, "__pydantic_config__", {})
     by_path = {}
     for name, info in infos.items():

@@ -12,12 +12,11 @@ import functools
 import inspect
 import typing
 from collections.abc import Callable, Iterator, Sized
-from typing import Annotated, Any, NotRequired
+from typing import Annotated, Any, NotRequired, TypedDict
 
 import pydantic
 from pydantic import AfterValidator, BeforeValidator, PlainValidator, WrapValidator
 from pydantic.fields import FieldInfo
-from typing_extensions import TypedDict  # before Python 3.12, pydantic rejects typing's
 
 from plumtree_quic.api.payloads.constraints import (
     comes_from,

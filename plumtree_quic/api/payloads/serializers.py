@@ -57,7 +57,7 @@ def _return_type(info: Any) -> Any:
     getter = getattr(wrapped, "fget", None) or getattr(wrapped, "func", None)
     try:
         return typing.get_type_hints(getter, include_extras=True).get("return", Any)
-    except (NameError, TypeError):
+    except NameError, TypeError:
         return Any  # only pydantic can resolve it
 
 

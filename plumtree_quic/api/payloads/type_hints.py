@@ -1,9 +1,8 @@
 """Lists the fields, types and constraints in a payload's type, without importing any library."""
 
+import annotationlib
 import collections
 import dataclasses
-import inspect
-import sys
 import typing
 from types import UnionType
 from typing import Annotated, Any, NamedTuple
@@ -156,11 +155,7 @@ def annotations_of(cls: type) -> dict[str, Any]:
 
 def _own_annotations(cls: type) -> dict[str, Any]:
     """Return the annotations in the body of `cls`, which may use names that are not defined."""
-    if sys.version_info >= (3, 14):
-        import annotationlib
-
-        return annotationlib.get_annotations(cls, format=annotationlib.Format.FORWARDREF)
-    return inspect.get_annotations(cls)
+    return annotationlib.get_annotations(cls, format=annotationlib.Format.FORWARDREF)
 
 
 def defaults_of(cls: type) -> list[Any]:

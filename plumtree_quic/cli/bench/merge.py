@@ -30,7 +30,7 @@ def merge_reports(lines: Iterable[str]) -> dict[str, Any]:
             continue
         try:
             report = json.loads(line)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise ConfigError(f"a report is truncated after {len(line)} characters; fetch it again")
         node_id = NodeId.parse(str(report.get("node_id")))
         if node_id in reports:

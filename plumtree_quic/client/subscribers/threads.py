@@ -247,7 +247,7 @@ class SubscriberThread:
 
 
 @types.coroutine
-def _suspend() -> Generator[None, None, None]:
+def _suspend() -> Generator[None]:
     yield
 
 

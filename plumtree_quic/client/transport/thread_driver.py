@@ -248,7 +248,7 @@ class ThreadDriver(ClientDriver):
         return time.monotonic()
 
     @types.coroutine
-    def wait(self, waiters: WaiterSet, deadline: float) -> Generator[Any, None, None]:
+    def wait(self, waiters: WaiterSet, deadline: float) -> Generator[Any]:
         """Yield to `run`, which blocks until woken through `waiters` or until `deadline`."""
         yield waiters, deadline
 

@@ -71,7 +71,7 @@ def classify(data: bytes, max_bytes: int) -> DatagramHeader:
         return _DROP
     try:
         return _classify_long(data, size)
-    except (IndexError, WireError):
+    except IndexError, WireError:
         return _DROP
 
 

@@ -195,7 +195,7 @@ class Router:
         except RemoteError:
             load.record_exception(now, loop.time())
             raise
-        except (LinkError, TimedOut):
+        except LinkError, TimedOut:
             if request.rejection is RejectReason.RECALLED:
                 load.record_recall(now, loop.time())
             else:

@@ -334,7 +334,7 @@ def _next_publish(crl: x509.CertificateRevocationList) -> datetime.datetime | No
     try:
         der = crl.extensions.get_extension_for_oid(_NEXT_CRL_PUBLISH).value.public_bytes()
         return datetime.datetime.strptime(der[2:].decode(), _TIME_FORMATS[der[:2]])
-    except (x509.ExtensionNotFound, KeyError, ValueError):
+    except x509.ExtensionNotFound, KeyError, ValueError:
         return None
 
 

@@ -169,7 +169,7 @@ def extension_of(
     """Return the extension of the given type, or None if it is missing or malformed."""
     try:
         return cert.extensions.get_extension_for_class(kind).value
-    except (x509.ExtensionNotFound, x509.DuplicateExtension, ValueError):
+    except x509.ExtensionNotFound, x509.DuplicateExtension, ValueError:
         return None
 
 

@@ -68,7 +68,7 @@ class Signature:
                     key.verify(signature, data, scheme, Prehashed(algorithm))
                 case _:
                     return False
-        except (InvalidSignature, UnsupportedAlgorithm, ValueError):
+        except InvalidSignature, UnsupportedAlgorithm, ValueError:
             return False
         return True
 
@@ -84,7 +84,7 @@ def ca_id(ca: x509.Certificate) -> CaId:
     """Return what identifies the CA of which `ca` is a version."""
     try:
         key = ca.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-    except (UnsupportedAlgorithm, ValueError):
+    except UnsupportedAlgorithm, ValueError:
         key = ca.public_bytes(Encoding.DER)  # It can issue nothing, and has no other versions.
     return normalize_name(ca.subject), key
 
@@ -132,14 +132,14 @@ def _index_anchors(
 def _has_ca_flag(certificate: x509.Certificate) -> bool:
     try:
         return certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
-    except (x509.ExtensionNotFound, x509.DuplicateExtension, ValueError):
+    except x509.ExtensionNotFound, x509.DuplicateExtension, ValueError:
         return False
 
 
 def _is_signed_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
     try:
         _verify_issuer(certificate, ca)
-    except (InvalidSignature, UnsupportedAlgorithm, ValueError):
+    except InvalidSignature, UnsupportedAlgorithm, ValueError:
         return False
     return True
 

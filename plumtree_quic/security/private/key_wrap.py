@@ -54,7 +54,7 @@ def unwrap(
     """Reverse `wrap`. Raises WireError."""
     try:
         return _suite().decrypt(ciphertext, private_key, _info(request, holder))
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         raise WireError("a relayed grant failed authentication")
 
 

@@ -13,14 +13,14 @@ import subprocess
 import sys
 import uuid
 import zoneinfo
-from typing import Annotated, Any, Generic, NamedTuple, NewType, TypeVar
+from typing import Annotated, Any, Generic, NamedTuple, NewType, TypeAliasType, TypeVar
 
 import attrs
 import msgspec
 import pydantic
 import pytest
 from pydantic import BaseModel, Field, PositiveInt, SecretStr
-from typing_extensions import TypeAliasType, TypedDict
+from typing_extensions import TypedDict
 
 from plumtree_quic import (
     ConfigError,
@@ -462,7 +462,7 @@ def test_scalars_match_msgspec(kind):
     for payload in (b"true", b"1", b"1.0", b"NaN", b'"\\u00e9\\n\\u001f"', b'"\\ud800"', b'"\xff"'):
         try:
             expected = msgspec.json.decode(payload, type=kind)
-        except (ValueError, msgspec.DecodeError):
+        except ValueError, msgspec.DecodeError:
             with pytest.raises(InvalidPayload):
                 decode(payload, kind)
         else:

@@ -15,7 +15,7 @@ try:
     from plumtree_quic.net.engine.aioquic.engine import AioquicEngine
     from plumtree_quic.net.engine.aioquic.factory import accept, dial
     from plumtree_quic.net.engine.aioquic.handshake import take_over
-except (ImportError, AttributeError):
+except ImportError, AttributeError:
     check_aioquic_names()  # raises a better error if aioquic has changed
     raise
 

@@ -1,8 +1,6 @@
 """Stream reassembly that stores out-of-order data in small blocks.
 
-aioquic 1.10 uses a single buffer from the first missing byte to the highest offset received, so one
-byte at the end of the flow control window allocates memory for the whole window. 1.11 does not, but
-it allows only 64 gaps plus one per KiB, which small frames on a lossy path can exceed.
+aioquic allows only 64 gaps plus one per KiB, which small frames on a lossy path can exceed.
 """
 
 from aioquic.quic import events
