@@ -103,3 +103,5 @@ async def test_crashed_store_thread_makes_the_node_unhealthy(pki, tmp_path, monk
         assert f"{thread} crashed with MemoryError" in a.health().reasons[0]
         with pytest.raises(StoreError):
             await a.broadcast(b"lost")
+    # SQLite deletes the log when the last connection closes.
+    assert not (tmp_path / "a.db-wal").exists()
