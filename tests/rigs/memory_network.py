@@ -1,6 +1,8 @@
 """An in-memory UDP network for nodes with real packet engines. Use it with `virtual_time.run`."""
 
 import asyncio
+import heapq
+import itertools
 from random import Random
 
 
@@ -11,6 +13,8 @@ class Network:
         self.rng, self.fault_rate = Random(seed), 0.0
         self.sockets = {}
         self.cut_paths = set()  # (source, destination)
+        # asyncio runs simultaneous timers in any order, which would make a burst look like a loss.
+        self._in_flight, self._numbers = [], itertools.count()
 
     def bind(self, host, _port, on_datagrams):
         address = (host, 10_000 + len(self.sockets))
@@ -23,9 +27,15 @@ class Network:
         copies = Random.choices(
             self.rng, (0, 1, 2), (self.fault_rate, 1 - 2 * self.fault_rate, self.fault_rate)
         )[0]
+        loop = asyncio.get_running_loop()
         for _ in range(copies):
-            delay_s = self.rng.uniform(0.001, 0.001 + 0.2 * self.fault_rate)
-            asyncio.get_running_loop().call_later(delay_s, self.sockets[to].receive, data, source)
+            due_at = loop.time() + self.rng.uniform(0.001, 0.001 + 0.2 * self.fault_rate)
+            heapq.heappush(self._in_flight, (due_at, next(self._numbers), data, source, to))
+            loop.call_at(due_at, self._deliver_next)
+
+    def _deliver_next(self):
+        _, _, data, source, to = heapq.heappop(self._in_flight)
+        self.sockets[to].receive(data, source)
 
 
 class Socket:
