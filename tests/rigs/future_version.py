@@ -19,11 +19,11 @@ from plumtree_quic.wire.values import pack
 VERSIONS = Versions(wire.MAJOR, (wire.MINOR + 1, 0))
 EXTRA_FIELDS = ("of a later version", 7, (b"x", None))
 UNKNOWN_DATAGRAM = b"\x7e of a later version"
-# Hello, Goodbye, GraftRefused, CoverageWanted, Coverage, Rows, Records: arrays of fields.
-ARRAYS = (0x01, 0x05, 0x13, 0x15, 0x16, 0x44, 0x46)
+# Hello, Goodbye, GraftRefused, CoverageWanted, Coverage, Rows, Records, Absence: arrays.
+ARRAYS = (0x01, 0x05, 0x13, 0x15, 0x16, 0x44, 0x46, 0x48)
 GRAFT = 0x11
 # By frame type: the field count without the optional fields, and their defaults.
-OPTIONAL = {0x01: (10, (b"",)), 0x15: (7, (0,))}
+OPTIONAL = {0x01: (10, (b"",)), 0x15: (7, (0, b""))}
 RECORD_FIELDS, BUNDLE_FIELDS = 12, 13
 # The defaults of a record's handlers and policy digest.
 RECORD_DEFAULTS = ("", b"")
