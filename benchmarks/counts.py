@@ -327,6 +327,7 @@ async def _count(engine: str, cases: Sequence[Case], clock: Clock, keys: str) ->
 
     def snapshot() -> tuple[list[dict[str, int]], int]:
         totals = [each.totals() for each in tallies]
+        sys._clear_internal_caches()  # what they hold depends on memory addresses
         gc.collect()
         return totals, sys.getallocatedblocks()
 
@@ -394,7 +395,7 @@ def compare(stored: dict[str, Counts], found: dict[str, Counts]) -> tuple[list[s
                 before = stored.get(case, {}).get(node, {}).get(metric, 0.0)
                 change = f"{case}, {node}: {metric} from {before:.4g} to {now:.4g} per message"
                 relative, absolute = TOLERANCES[metric]
-                tolerance = relative * before + absolute
+                tolerance = relative * abs(before) + absolute
                 if node == "busiest":
                     tolerance *= BUSIEST_TOLERANCE_FACTOR
                 if now > before + tolerance:

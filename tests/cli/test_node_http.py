@@ -34,8 +34,9 @@ def test_page_and_probes_are_served_at_separate_addresses(files):
         assert page.startswith("http://127.0.0.1:")
         assert b"<title>plumtree-quic</title>" in get(page)
         assert json.loads(get(f"{probes}/readyz"))["ready"] is True
-        with pytest.raises(urllib.error.HTTPError, match="404"):
+        with pytest.raises(urllib.error.HTTPError, match="404") as refusal:
             get(f"{probes}/status")
+        refusal.value.close()
         assert "WARNING" not in node.text
         assert node.end() == 0
 

@@ -8,6 +8,7 @@ Each line is a name and a guarantee. Later versions must keep every `offers` lin
 a `needs` line, which is something that the caller has to provide, to an existing name.
 """
 
+import annotationlib
 import asyncio
 import builtins
 import contextlib
@@ -125,6 +126,10 @@ def describe_value(name: str, value: object) -> Iterator[str]:
         yield f"{name} offers a value"
 
 
+def annotated_names(cls: type) -> list[str]:
+    return list(annotationlib.get_annotations(cls, format=annotationlib.Format.FORWARDREF))
+
+
 def describe_class(name: str, value: type) -> Iterator[str]:
     yield f"{name} offers a class"
     is_user_implemented = value.__name__ in USER_IMPLEMENTED
@@ -138,9 +143,9 @@ def describe_class(name: str, value: type) -> Iterator[str]:
     is_protocol = getattr(value, "_is_protocol", False)
     if not is_protocol:
         yield from describe_callable(f"{name}()", value)
-    for key in sorted({*dir(value), *getattr(value, "__annotations__", ())}):
+    for key in sorted({*dir(value), *annotated_names(value)}):
         is_ours = any(
-            key in {**vars(each), **vars(each).get("__annotations__", {})}
+            key in {*vars(each), *annotated_names(each)}
             for each in value.__mro__
             if each.__module__.startswith("plumtree_quic")
         )

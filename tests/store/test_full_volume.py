@@ -23,6 +23,7 @@ from plumtree_quic.store.interest import Interest
 from plumtree_quic.store.sqlite import SqliteStore
 from tests.rigs import nodes
 from tests.rigs.broadcast import node as node_id
+from tests.rigs.forks import fork
 from tests.rigs.other_user import IS_ROOT
 from tests.rigs.pki import Pki
 from tests.rigs.store import Driven, opened, signed, sqlite_store
@@ -249,7 +250,7 @@ def full_outbox_opens_and_can_be_emptied(volume):
 def fill_and_stop(volume, is_killed):
     """Fill the volume from a child process. Return the number of committed messages."""
     reader, writer = os.pipe()
-    if not (child := os.fork()):
+    if not (child := fork()):
         driven = Driven(sqlite_store(volume, **LIMITS))
         os.write(writer, b"%d" % fill(driven, 1_000))
         if not is_killed:

@@ -22,6 +22,7 @@ from plumtree_quic.store.sqlite import SqliteStore
 from plumtree_quic.store.sqlite_space import DiskSpace
 from plumtree_quic.wire import parse_bundle
 from tests.rigs.broadcast import key, node
+from tests.rigs.forks import fork
 from tests.rigs.store import Driven, FaultyConnection, opened, signed, sqlite_store, streams
 from tests.rigs.waiting import WAIT_S
 
@@ -112,7 +113,7 @@ def test_second_store_in_the_same_process_is_locked_out(tmp_path):
 
 def as_nobody(call):
     """Return whether `call` returns true in an unprivileged process. Root ignores file modes."""
-    child = os.fork()
+    child = fork()
     if not child:
         try:
             if os.getuid() == 0:

@@ -114,6 +114,7 @@ for module, names in (
 ):
     for name in names.split():
         vars(module).pop(name, None)
+os.process_cpu_count = os.cpu_count  # as wherever `os` has no sched_getaffinity
 
 real_fcntl, real_open, real_rusage = fcntl.fcntl, io.open, resource.getrusage
 real_symbol, real_import = ctypes.CDLL.__getattr__, builtins.__import__
