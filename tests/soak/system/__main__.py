@@ -6,17 +6,13 @@ it. The run ends with the number of times that each exemption was used.
 """
 
 import argparse
-import logging
 import sys
-import time
 from collections import Counter, defaultdict
-from concurrent.futures import ProcessPoolExecutor
-from functools import partial
 
 from tests.soak.system import exemptions, idle
-from tests.soak.system.plan import FAULTS, FEATURES, leaves_jobs_unkept, make_plan, with_needs
-from tests.soak.system.run import run
+from tests.soak.system.plan import FAULTS, FEATURES, leaves_jobs_unkept, with_needs
 from tests.soak.system.scenarios import SCENARIOS
+from tests.soak.system.seeds import run_seeds
 
 DEFAULT_SEEDS = 150
 MAX_EXAMPLES = 3
@@ -54,31 +50,6 @@ def parse_arguments(arguments):
     if options.graceful and leaves_jobs_unkept(forced):
         parser.error("--graceful excludes all_stop together with features that interrupt keepers")
     return options
-
-
-def run_seed(options, seed):
-    """Return the outcome of a seed, and the CPU seconds that it took."""
-    started_at = time.process_time()
-    logging.disable(logging.NOTSET if options.verbose else logging.CRITICAL)
-    try:
-        if options.scenario:
-            scenario = SCENARIOS[options.scenario]
-            outcome = run(scenario.plan(seed, options.forced), scenario.script)
-        else:
-            plan = make_plan(seed, options.forced, options.without, is_graceful=options.graceful)
-            outcome = run(plan)
-    finally:
-        logging.disable(logging.NOTSET)
-    return outcome, time.process_time() - started_at
-
-
-def run_seeds(options, seeds):
-    """Yield the result of each seed. A single one runs in this process, for a debugger's sake."""
-    if len(seeds) == 1:
-        yield run_seed(options, seeds[0])
-        return
-    with ProcessPoolExecutor(options.jobs) as pool:
-        yield from pool.map(partial(run_seed, options), seeds)
 
 
 def replay_command(options, seed):
