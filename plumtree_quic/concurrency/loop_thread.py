@@ -2,14 +2,21 @@
 
 import asyncio
 import threading
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from plumtree_quic.concurrency.user_code import blocked_call, current_call
 from plumtree_quic.errors import LocalProtocolError, NodeClosed
 
 _T = TypeVar("_T")
+
+
+class BlockingRunner(Protocol):
+    """Runs a coroutine on an event loop and blocks until it completes."""
+
+    def __call__(self, coro: Coroutine[Any, Any, _T], /) -> _T:
+        """Return the result of `coro`."""
 
 
 class LoopThread:
@@ -72,6 +79,11 @@ def wait_for(loop: asyncio.AbstractEventLoop, coro: Coroutine[Any, Any, _T]) -> 
     if errors:
         raise errors.pop()
     return result
+
+
+async def as_coroutine(function: Callable[[], _T]) -> _T:
+    """Call a synchronous function, so that `wait_for` can run it on an event loop."""
+    return function()
 
 
 async def _capture_error(coro: Coroutine[Any, Any, object], errors: list[Exception]) -> Any:
