@@ -1,12 +1,14 @@
-"""BlockingSubscription: reads a node's subscription from other threads."""
+"""BlockingSubscription: reads a node's subscription from other threads.
+
+Switching to the event loop costs as much as reading a hundred messages. So a read on the loop also
+fills the buffer's `read_ahead`, from which later reads take their messages without a switch.
+"""
 
 import asyncio
 import contextlib
 import functools
 from collections.abc import (
-    AsyncIterator,
     Callable,
-    Coroutine,
     Iterator,
 )
 from types import TracebackType
@@ -18,13 +20,14 @@ from typing import (
     cast,
 )
 
-from plumtree_quic.api.batches import DEFAULT_BATCH_SIZE
-from plumtree_quic.api.buffer import handling_gap
+from plumtree_quic.api.batches import DEFAULT_BATCH_SIZE, check_batch_size
+from plumtree_quic.api.buffer import MessageBuffer, handling_gap
 from plumtree_quic.api.message import Message, with_blocking_ack
 from plumtree_quic.concurrency.fork import NotPicklable, is_disowned
 from plumtree_quic.concurrency.loop_thread import (
     BlockingRunner,
     as_coroutine,
+    running_loop,
 )
 from plumtree_quic.concurrency.user_code import check_function
 from plumtree_quic.config.arguments import check_timeout
@@ -32,13 +35,13 @@ from plumtree_quic.errors import ConfigError, NodeClosed, TimedOut
 from plumtree_quic.node.pubsub.subscription import (
     AnySubscription,
     GapReached,
+    buffer_of,
     disable_yielding,
     raise_on_gap,
+    wait_for_change,
 )
 
 _T = TypeVar("_T")
-_Result = TypeVar("_Result")
-_END: Any = object()  # marks the end of an iterator
 
 
 class BlockingSubscription(NotPicklable, Generic[_T]):
@@ -77,6 +80,11 @@ class BlockingSubscription(NotPicklable, Generic[_T]):
         """The number of buffered messages, counting each `Gap` as one."""
         return self._subscription.pending
 
+    @property
+    def _buffer(self) -> MessageBuffer[_T]:
+        # Not cached: in a forked child, this raises instead of repeating the parent's messages.
+        return buffer_of(self._subscription)
+
     def get(self, timeout: float | None = None) -> _T:
         """Return the next message or, with order="fifo", possibly a `Gap`.
 
@@ -86,20 +94,15 @@ class BlockingSubscription(NotPicklable, Generic[_T]):
             LocalProtocolError: the subscription was closed because it was read too slowly.
             IdentityConflict: see `Node.run`.
         """
-        item = self._receive(check_timeout(timeout))
-        if item is _END:
+        item = self._read_one(check_timeout(timeout))
+        if item is None:
             raise NodeClosed("this subscription has ended and has no unread messages")
         return item
 
     def batches(self, max_size: int = DEFAULT_BATCH_SIZE) -> Iterator[list[_T]]:
         """Iterate over lists of up to `max_size` messages. See `Subscription.batches`."""
-        batches = self._subscription.batches(max_size)
-
-        def read() -> list[_T]:
-            batch = self._read(lambda: _next(batches))
-            return [] if batch is _END else [self._with_blocking_ack(item) for item in batch]
-
-        return iter(read, [])
+        max_size = check_batch_size(max_size)
+        return iter(lambda: self._read(max_size, None), [])
 
     def close(self) -> None:
         """Unsubscribe. Messages that are already buffered can still be read."""
@@ -121,39 +124,60 @@ class BlockingSubscription(NotPicklable, Generic[_T]):
         return self
 
     def __next__(self) -> _T:
-        item = self._receive(None)
-        if item is _END:
+        item = self._read_one(None)
+        if item is None:
             raise StopIteration
         return item
 
-    def _receive(self, timeout_s: float | None) -> _T:
-        return self._with_blocking_ack(self._read(lambda: self._next(timeout_s)))
+    def _read_one(self, timeout_s: float | None) -> _T | None:
+        try:
+            item = self._buffer.read_ahead.popleft()
+        except IndexError:
+            pass
+        else:
+            return self._with_blocking_ack(item) if self._manual_ack else item
+        return next(iter(self._read(1, timeout_s)), None)
 
-    def _read(self, read: Callable[[], Coroutine[Any, Any, _Result]]) -> _Result:
-        """Run `read` on the node's event loop, and `on_gap` in the calling thread."""
+    def _read(self, max_count: int, timeout_s: float | None) -> list[_T]:
+        """Return the next items, or [] at the end. `on_gap` runs in the calling thread."""
         while True:
             try:
-                return self._wait(read())
+                items = self._wait(self._read_on_loop(max_count, timeout_s))
+                return list(map(self._with_blocking_ack, items)) if self._manual_ack else items
             except GapReached:
                 assert self._on_gap is not None
                 with handling_gap(lambda: self._wait(as_coroutine(self._subscription.restore_gap))):
                     self._on_gap()
 
     def _with_blocking_ack(self, item: _T) -> _T:
-        if self._manual_ack and isinstance(item, Message):
+        if isinstance(item, Message):
             return cast(_T, with_blocking_ack(item, self._wait))
         return item
 
-    async def _next(self, timeout_s: float | None) -> Any:
+    async def _read_on_loop(self, max_count: int, timeout_s: float | None) -> list[_T]:
         # Avoid asyncio.timeout if possible: reads must work after shutdown, without a loop.
-        if timeout_s is None or self._subscription.pending or not self._subscription.is_open:
-            return await _next(self._subscription)
+        if timeout_s is None or self._buffer.items or not self._subscription.is_open:
+            return await self._take(max_count)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                return await _next(self._subscription)
+                return await self._take(max_count)
         # Raise outside the block: chaining from the TimeoutError would create a reference cycle
         # that keeps this subscription alive.
         raise TimedOut(f"no message arrived within {timeout_s:g} s")
+
+    async def _take(self, max_count: int) -> list[_T]:
+        buffer = self._buffer
+        subscription = self._subscription
+        while not (items := buffer.take_read_ahead(max_count)):
+            if buffer.items or not subscription.is_open:
+                batch: list[Any] = await anext(subscription.batches(max_count), [])
+                # Without a loop, several threads could be here at once.
+                if max_count == 1 and buffer.items and running_loop() is not None:
+                    buffer.fill_read_ahead()
+                return batch
+            # A read of the subscription would not notice that another thread fills `read_ahead`.
+            await wait_for_change(subscription)
+        return items
 
 
 def subscribe_blocking(
@@ -172,7 +196,3 @@ def subscribe_blocking(
     # that a read has counted on, and leave it waiting without a timeout.
     disable_yielding(subscription)
     return BlockingSubscription(subscription, wait, manual_ack=manual_ack, on_gap=on_gap)
-
-
-async def _next(items: AsyncIterator[Any]) -> Any:
-    return await anext(items, _END)

@@ -254,7 +254,7 @@ async def test_reading_keeps_neither_the_task_nor_the_buffer_alive():
 async def test_blocking_read_times_out_if_other_threads_take_the_messages():
     async def read():
         time.sleep(STEP_S)
-        return await jobs._next(1)  # what `get` runs on the loop
+        return await jobs._read_on_loop(1, 1)  # what `get` runs on the loop
 
     async with cluster(1) as (a,):
         jobs = await asyncio.to_thread(a.blocking.subscribe, "jobs", own=True)

@@ -131,7 +131,7 @@ class Backlog:
         """Account for what has been read since the last call."""
         buffer = self.buffer
         taken = _messages_in(self._taken())
-        load = buffer_load(buffer.pending, buffer.size) + _load_of(taken)
+        load = buffer_load(buffer.pending, buffer.pending_bytes) + _load_of(taken)
         if load < self._load:
             self.read_at = now
             self._consumed += self._load - load
