@@ -393,7 +393,9 @@ ALSO = (
     (_QUOTA, "if not bucket.take(now):", "if False:"),
     (_QUOTA, "if self._signatures.level <= 0:", "if False:"),
     (_QUOTA, "if self._announcements.level <= 0:", "if False:"),
-    (_QUOTA, "if byte_bucket.level <= 0:", "if False:"),
+    (_QUOTA, " and byte_bucket.level >= 0", ""),
+    (_QUOTA, " and signatures_paid_at <= now", ""),
+    (_QUOTA, "self._own_bundles.rate > MAX_PAUSED_SIGNATURES", "0"),
     (
         _QUOTA,
         "if now - self._exceeding_since >= DISCONNECT_AFTER_S and not self._disconnected:",

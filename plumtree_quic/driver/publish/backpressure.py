@@ -9,7 +9,7 @@ per lane, that is, per QUIC stream of a link.
 Waiting suits a burst, because pushes cost less than repairs. But if a link fills up under steady
 traffic, which it has been carrying, its peer is in trouble. It is then marked congested at once.
 
-Credit is also withheld temporarily from a peer that exceeds its request quota (auth/quota.py).
+Credit is also withheld temporarily from a peer that exceeds its quota (auth/quota.py).
 """
 
 from math import inf
@@ -236,10 +236,9 @@ class Backpressure:
 
     def apply(self, link: LinkProtocol) -> None:
         """Withhold or grant credit on each lane of `link` according to the current state."""
-        for lane in _PUSH_LANES:
+        for lane in (*_PUSH_LANES, Lane.SYNC):
             is_held = (link.peer, lane) in self._withheld or (link.peer, lane) in self._paused_until
             link.withhold_credit(lane, self.is_store_backlogged or is_held)
-        link.withhold_credit(Lane.SYNC, self.is_store_backlogged)
         link.withhold_credit(Lane.DIRECT, (link.peer, Lane.DIRECT) in self._paused_until)
 
     def _unblock(self, peer_lane: _PeerLane) -> None:

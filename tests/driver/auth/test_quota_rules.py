@@ -36,17 +36,13 @@ def test_every_message_that_reaches_the_core_has_a_limit():
 
 
 @pytest.mark.parametrize(
-    "kind", [each for each in LIMITS if each not in (Direct, Piece)], ids=lambda kind: kind.__name__
+    "kind",
+    [each for each in LIMITS if each not in (Direct, Piece, Gossip, Chunk, Repair)],
+    ids=lambda kind: kind.__name__,
 )
 def test_frames_are_accepted_up_to_the_burst_and_rate(kind):
     rate, burst = LIMITS[kind]
-    examples = {
-        IHave: IHave(()),
-        Gossip: Gossip(1, BUNDLE),
-        Chunk: Chunk(1, CHUNK_BUNDLE),
-        Repair: Repair(1, BUNDLE),
-    }
-    message = examples.get(kind) or object.__new__(kind)
+    message = IHave(()) if kind is IHave else object.__new__(kind)
     limiter = PeerQuota()
     accepted = sum(
         limiter.charge(message, 0.0) is QuotaAction.ACCEPT for _ in range(int(burst) + 500)
@@ -102,12 +98,9 @@ def test_bundle_bytes_per_second_are_limited(monkeypatch):
     size = len(BUNDLE.raw)
     monkeypatch.setattr(quota, "BYTES_PER_S", (10 * size, 40 * size))
     limiter = PeerQuota()
-    for now, expected in ((0.0, 40), (1.0, 10)):
-        assert (
-            sum(limiter.charge(Gossip(1, BUNDLE), now) is QuotaAction.ACCEPT for _ in range(99))
-            == expected
-        )
-    assert limiter.exceeded_limit == "bytes on gossip"
+    actions = [limiter.charge(Gossip(1, BUNDLE), 0.0) for _ in range(50)]
+    assert actions == [QuotaAction.ACCEPT] * 40 + [QuotaAction.PAUSE] * 10
+    assert limiter.paused_until == pytest.approx(1.0)
 
 
 @pytest.mark.parametrize(
@@ -115,11 +108,14 @@ def test_bundle_bytes_per_second_are_limited(monkeypatch):
     [
         (Direct(DirectKind.CALL, 1, b""), *LIMITS[Direct]),
         (Piece(False, 1, 0, b""), *LIMITS[Piece]),
+        (Gossip(1, BUNDLE), *LIMITS[Gossip]),
+        (Chunk(1, CHUNK_BUNDLE), *LIMITS[Chunk]),
+        (Repair(1, BUNDLE), *LIMITS[Repair]),
         (Direct(DirectKind.REPLY, 1, bytes(65_536)), *(x / 65_536 for x in quota.BYTES_PER_S)),
     ],
-    ids=["requests", "pieces", "bytes"],
+    ids=["requests", "pieces", "pushes", "chunks", "repairs", "bytes"],
 )
-def test_excess_direct_frames_pause_the_lane_until_tokens_refill(message, rate, burst):
+def test_excess_bundles_and_direct_frames_pause_the_lane_until_tokens_refill(message, rate, burst):
     limiter = PeerQuota()
     actions = [limiter.charge(message, 0.0) for _ in range(int(burst + rate / 2))]
     assert actions == [QuotaAction.ACCEPT] * int(burst) + [QuotaAction.PAUSE] * int(rate / 2)
@@ -141,8 +137,8 @@ def test_peer_that_ignores_a_pause_is_throttled_and_disconnected(monkeypatch):
 
 @pytest.mark.threat("member")
 def test_excess_signature_checks_throttle_signed_frames():
-    """A member causes more than 2,000 signature checks per second, after a burst of 20,000. Its
-    signed frames are throttled.
+    """A member's membership frames and key requests cause more than 2,000 signature checks per
+    second, after a burst of 20,000. They are throttled.
     """
     limiter = PeerQuota()
     rate, burst = quota.SIGNATURES_PER_S
@@ -155,6 +151,36 @@ def test_excess_signature_checks_throttle_signed_frames():
     assert limiter.charge(BucketHashes(b""), 0.0) is QuotaAction.ACCEPT
     assert limiter.charge(UPDATES, 0.9) is QuotaAction.THROTTLE
     assert limiter.charge(UPDATES, 1.1) is QuotaAction.ACCEPT
+
+
+@pytest.mark.threat("member")
+@pytest.mark.parametrize("is_own", [True, False], ids=["own", "relayed"])
+def test_excess_bundle_signatures_pause_only_bundles(is_own):
+    """A member sends more than 2,000 bundles of its own per second, or 4,000 in all. It is slowed
+    down, and its probes and RPC are unaffected.
+    """
+    limiter = PeerQuota()
+    rate, burst = quota.OWN_BUNDLES_PER_S if is_own else quota.ALL_BUNDLES_PER_S
+    limiter.charge_bundle_signatures(int(burst), 0.0, is_own=is_own)
+    assert limiter.charge(Gossip(1, BUNDLE), 0.0) is QuotaAction.ACCEPT
+    limiter.charge_bundle_signatures(int(rate), 0.0, is_own=is_own)
+    for message in (Gossip(1, BUNDLE), Chunk(1, CHUNK_BUNDLE), Repair(1, BUNDLE)):
+        assert limiter.charge(message, 0.5) is QuotaAction.PAUSE
+        assert limiter.paused_until == pytest.approx(1.0)
+    for message in (UPDATES, object.__new__(Ping), Direct(DirectKind.CALL, 1, b"")):
+        assert limiter.charge(message, 0.5) is QuotaAction.ACCEPT
+    assert limiter.charge(Gossip(1, BUNDLE), 1.0) is QuotaAction.ACCEPT
+    assert limiter.dropped_frames == 0
+
+
+def test_peer_that_reconnects_to_get_more_signatures_checked_is_throttled():
+    limiter = PeerQuota()
+    allowed = int(quota.OWN_BUNDLES_PER_S[1]) + quota.MAX_PAUSED_SIGNATURES
+    limiter.charge_bundle_signatures(allowed - 1, 0.0, is_own=True)
+    assert limiter.charge(Gossip(1, BUNDLE), 0.0) is QuotaAction.PAUSE
+    limiter.charge_bundle_signatures(2, 0.0, is_own=True)
+    assert limiter.charge(Gossip(1, BUNDLE), 0.0) is QuotaAction.THROTTLE
+    assert limiter.exceeded_limit == "signature checks"
 
 
 def test_limits_are_ten_times_the_measured_peak_traffic():

@@ -66,7 +66,7 @@ MAX_QUEUED_BYTES = 128 << 10
 # pages, because a bundle that straddles two turns can be sent twice.
 TURN_BYTES = 256 << 10
 # Rate and burst of the bundles pulled from one peer. They leave room for its pushes within
-# SIGNATURES_PER_S (driver/auth/quota.py), beyond which this node would drop what it asked for.
+# OWN_BUNDLES_PER_S (driver/auth/quota.py), beyond which this node would slow down both.
 BUNDLES_PER_S = (1_400.0, 10_000.0)
 # After each page, the node pauses for this multiple of the page's processing time, so that catch-up
 # does not hog a shared CPU or the peers. The multiple decays to zero over PAUSE_DECAY_S.
