@@ -7,6 +7,7 @@ import signal
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from multiprocessing.connection import Connection
+from multiprocessing.process import BaseProcess
 
 # A dying process closes its connections shortly before its exit status is available.
 EXIT_STATUS_TIMEOUT_S = 2.0
@@ -69,18 +70,30 @@ async def read_line(process: asyncio.subprocess.Process) -> bytes:
     return await process.stdout.readline() or await asyncio.Future()
 
 
-@contextlib.contextmanager
-def spawn(target: Callable[..., None], arguments: dict[str, tuple]) -> Iterator[list[Connection]]:
-    """Run `target(pipe, *arguments[name])` in one process per name, and yield the pipes.
+class ProcessGroup:
+    """Starts Python processes. `process_group` creates it."""
 
-    Like `supervise`, but for blocking code on the main thread. An exit status of 0 is not an error.
-    """
-    context = multiprocessing.get_context("spawn")
-    processes = []
-    pipes = []
+    def __init__(self, start_method: str) -> None:
+        self._context = multiprocessing.get_context(start_method)
+        self.processes: list[BaseProcess] = []
+
+    def start(self, name: str, target: Callable[..., None], *arguments: object) -> Connection:
+        """Run `target(pipe, *arguments)` in a new process, and return the pipe's other end."""
+        ours, theirs = self._context.Pipe()
+        process = self._context.Process(target=target, name=name, args=(theirs, *arguments))
+        process.start()
+        theirs.close()
+        self.processes.append(process)
+        return ours
+
+
+@contextlib.contextmanager
+def process_group(start_method: str) -> Iterator[ProcessGroup]:
+    """Like `supervise`, but for blocking code on the main thread. Exit status 0 is not an error."""
+    group = ProcessGroup(start_method)
 
     def check(*_: object) -> None:
-        for process in processes:
+        for process in group.processes:
             if process.exitcode:
                 # A second exception would abort the cleanup.
                 signal.signal(signal.SIGCHLD, previous)
@@ -88,14 +101,7 @@ def spawn(target: Callable[..., None], arguments: dict[str, tuple]) -> Iterator[
 
     previous = signal.signal(signal.SIGCHLD, check)
     try:
-        for name, each in arguments.items():
-            ours, theirs = context.Pipe()
-            process = context.Process(target=target, name=name, args=(theirs, *each))
-            process.start()
-            theirs.close()
-            processes.append(process)
-            pipes.append(ours)
-        yield pipes
+        yield group
     except Exception:
         # If a dying process caused this error, SIGCHLD replaces it with the better one.
         time.sleep(EXIT_STATUS_TIMEOUT_S)
@@ -103,7 +109,14 @@ def spawn(target: Callable[..., None], arguments: dict[str, tuple]) -> Iterator[
         raise
     finally:
         signal.signal(signal.SIGCHLD, previous)
-        for process in processes:
+        for process in group.processes:
             process.kill()
-        for process in processes:
+        for process in group.processes:
             process.join()
+
+
+@contextlib.contextmanager
+def spawn(target: Callable[..., None], arguments: dict[str, tuple]) -> Iterator[list[Connection]]:
+    """Run `target(pipe, *arguments[name])` in one process per name, and yield the pipes."""
+    with process_group("spawn") as group:
+        yield [group.start(name, target, *each) for name, each in arguments.items()]

@@ -279,9 +279,6 @@ async def main(system: str, role: str, options: dict[str, Any]) -> None:
             case "settle":
                 await member.settle(command["others"])
                 reply(settled=True)
-            case "topics":
-                member.alternate_between(command["topics"])
-                reply(topics=command["topics"])
             case "prepare":
                 payloads = make_payloads(**command)
                 reply(prepared=True)

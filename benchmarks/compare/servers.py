@@ -16,6 +16,7 @@ READY_LINES = ("Server is ready", "Ready to accept connections")  # of NATS and 
 NATS_CONFIG = """\
 listen: "127.0.0.1:{port}"
 max_pending: 4GB
+max_payload: 8MB
 tls {{ cert_file: "server.crt", key_file: "server.key", ca_file: "ca.crt", verify: true }}
 """
 # `sync_interval` needs nats-server 2.10 or later.
@@ -28,14 +29,12 @@ cluster {{
   name: compared
   listen: "127.0.0.1:{route_port}"
   routes: [{routes}]
-  tls {{ cert_file: "server.crt", key_file: "server.key", ca_file: "ca.crt" }}
+  {route_tls}
 }}
 """
 )
-CONFIGS = {
-    "nats": NATS_CONFIG,
-    "jetstream": NATS_CONFIG + 'jetstream {{ store_dir: "." }}\n',
-    "redis": """\
+ROUTE_TLS = 'tls { cert_file: "server.crt", key_file: "server.key", ca_file: "ca.crt" }'
+REDIS_CONFIG = """\
 bind 127.0.0.1
 port 0
 tls-port {port}
@@ -45,9 +44,19 @@ tls-ca-cert-file ca.crt
 tls-auth-clients yes
 client-output-buffer-limit pubsub 0 0 0
 save ""
-""",
+"""
+CONFIGS = {
+    "nats": NATS_CONFIG,
+    "jetstream": NATS_CONFIG + 'jetstream {{ store_dir: "." }}\n',
+    "redis": REDIS_CONFIG,
+    "redis-fsync": REDIS_CONFIG + "appendonly yes\nappendfsync always\n",
 }
-EXECUTABLES = {"nats": "nats-server", "jetstream": "nats-server", "redis": "redis-server"}
+EXECUTABLES = {
+    "nats": "nats-server",
+    "jetstream": "nats-server",
+    "redis": "redis-server",
+    "redis-fsync": "redis-server",
+}
 
 
 @contextlib.asynccontextmanager
@@ -60,17 +69,17 @@ async def server(module: str, directory: Path) -> AsyncIterator[tuple[dict[str, 
         yield {}, {}
         return
     name = EXECUTABLES[module]
-    (port,) = _free_ports(1)
+    (port,) = free_ports(1)
     async with _broker(name, CONFIGS[module].format(port=port), directory / "server") as process:
         yield {name: process}, {"server": f"127.0.0.1:{port}"}
 
 
 @contextlib.asynccontextmanager
 async def jetstream_cluster(
-    count: int, is_synced: bool, directory: Path
+    count: int, is_synced: bool, directory: Path, *, has_route_tls: bool = True
 ) -> AsyncIterator[tuple[dict[str, Process], dict]]:
     """Like `server`, for a cluster. With `is_synced`, every write waits for fsync."""
-    ports = _free_ports(2 * count)
+    ports = free_ports(2 * count)
     client_ports = {f"nats{number}": ports[number] for number in range(count)}
     route_ports = ports[count:]
     processes = {}
@@ -82,6 +91,7 @@ async def jetstream_cluster(
                 route_port=route_port,
                 routes=", ".join(f'"nats://127.0.0.1:{each}"' for each in route_ports),
                 sync=", sync_interval: always" if is_synced else "",
+                route_tls=ROUTE_TLS if has_route_tls else "",
             )
             broker = _broker("nats-server", config, directory / name)
             processes[name] = await stack.enter_async_context(broker)
@@ -117,7 +127,7 @@ async def _broker(name: str, config_text: str, stem: Path) -> AsyncIterator[Proc
             await process.wait()
 
 
-def _free_ports(count: int) -> list[int]:
+def free_ports(count: int) -> list[int]:
     with contextlib.ExitStack() as stack:
         probes = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
         return [probe.getsockname()[1] for probe in probes]

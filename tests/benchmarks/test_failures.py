@@ -84,7 +84,6 @@ async def test_dead_subscriber_ends_the_wait_for_the_publisher():
 @pytest.mark.parametrize(
     "command",
     [
-        "clients --count 640 --rounds 1",
         "large --nodes 2 --messages 50 --mib 0.1",
         "memory 10",
         "metrics",

@@ -1,7 +1,6 @@
 """plumtree-quic: a mesh of nodes with mutual TLS, every message signed by its origin."""
 
 import asyncio
-import itertools
 from pathlib import Path
 
 import attrs
@@ -36,10 +35,6 @@ class Member:
             for end in (f"/{options['name']}.crt", f"/{options['name']}.key", "/ca.crt")
         )
         config = protocol(options["engine"], linger=options.get("linger", 0.0))
-        policy = None
-        if "policy" in options:
-            policy = Path(options["certs"], f"{options['name']}.toml")
-            policy.write_text(options["policy"])
         # Older releases lack some of these arguments, so pass only those in use.
         extras = {}
         if "instance" in options:
@@ -47,7 +42,7 @@ class Member:
         if role in options.get("stores", ()):
             path = Path(options["certs"], f"{options['name']}{options.get('instance', '')}.db")
             extras["store"] = plumtree_quic.SqliteStore(path, **options["store_options"])
-        self._node = Node(QuicConfig(*files), config, listen="127.0.0.1:0", policy=policy, **extras)
+        self._node = Node(QuicConfig(*files), config, listen="127.0.0.1:0", **extras)
         self._on_message = on_message if role == "reader" else None
         if role == "publisher" and options.get("declared"):
             self._node.keep_for("workers", topics="**", replicas="/node/replica*")
@@ -108,10 +103,6 @@ class Member:
 
     async def send(self, payload):
         await self._node.broadcast(payload)
-
-    def alternate_between(self, topics):
-        cycle = itertools.cycle(topics)
-        self.send = lambda payload: self._node.broadcast(payload, next(cycle))
 
     async def confirm(self, payload):
         receipt = await self._node.broadcast(payload, JOBS)
