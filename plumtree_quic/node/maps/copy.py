@@ -140,14 +140,23 @@ class MapCopy:
                 # In the other order, a crash could leave a value that only readers have.
                 if self.file is not None:
                     await self.file.save()
-                for key, entry in items:
-                    headers = change_headers(key, entry)
-                    await self._broadcaster.broadcast(
-                        (entry.value,), self.name, None, None, headers
-                    )
+                await self._broadcast(items)
         except TimeoutError:
             raise TimedOut(f"the change to map {self.name!r} timed out, but may still take effect")
         await self._broadcaster.yielder.yield_if_due()
+
+    async def _broadcast(self, items: MapItems) -> None:
+        """Publish entries. They share bundles and commits, because only the last one waits."""
+        for count, (key, entry) in enumerate(items, 1):
+            await self._broadcaster.broadcast(
+                (entry.value,),
+                self.name,
+                timeout=None,
+                trace=None,
+                headers=change_headers(key, entry),
+                awaits_store=count == len(items),
+            )
+            await self._broadcaster.yielder.yield_if_due()
 
     def _check_writable(self) -> None:
         policy = self.node.driver_for_broadcast().policy
@@ -177,18 +186,21 @@ class MapCopy:
     ) -> int:
         """Apply a writer's entries, and return how many changed the hashes."""
         now_us = self.wall_us()
-        outcomes = Counter(
-            self.state.merge(
-                key, entry, now_us, attributions.get(key, UNKNOWN), is_evicted=key in evicted
-            )
-            for key, entry in items
-        )
-        self.refused.update(ahead=outcomes["ahead"], full=outcomes["full"])
-        if outcomes["full"]:
-            self.was_full_at = time.monotonic()
-        if outcomes["merged"]:
-            self.changed.wake()
-        return outcomes["merged"] + outcomes["attributed"]
+        changed_count = 0
+        for key, entry in items:
+            attribution = attributions.get(key, UNKNOWN)
+            match self.state.merge(key, entry, now_us, attribution, is_evicted=key in evicted):
+                case "merged":
+                    changed_count += 1
+                    self.changed.wake()
+                case "attributed":
+                    changed_count += 1
+                case "ahead":
+                    self.refused["ahead"] += 1
+                case "full":
+                    self.refused["full"] += 1
+                    self.was_full_at = time.monotonic()
+        return changed_count
 
     async def changes(self, cursor: list[int], wait_s: float | None) -> Changes:
         """Return the next page after `cursor`, once there is one or `wait_s` has passed."""

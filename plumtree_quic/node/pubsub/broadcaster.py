@@ -140,12 +140,14 @@ class Broadcaster:
         *,
         source: Message | None = None,
         ignores_drain: bool = False,
+        awaits_store: bool = True,
     ) -> Awaitable[Receipt]:
         """Validate the arguments of `Node.broadcast`, and return an awaitable that publishes.
 
         `on_sequenced` is called for each batch before any local subscription receives that batch.
         `source` is the received message whose payload this is. For `ignores_drain`, see
-        `NodeState.driver_for_broadcast`.
+        `NodeState.driver_for_broadcast`. The store commits in order, so in a series of calls, only
+        the last one needs `awaits_store`.
         """
         if type(topic) is not str or topic not in self._allowed_topics:
             topic = check_topic(topic)
@@ -155,8 +157,8 @@ class Broadcaster:
         if packed_headers and source is None:
             packed_headers = without_retry_group(packed_headers)
         send = self._send if self._spans is None else self._send_traced
-        if ignores_drain:
-            send = partial(send, ignores_drain=True)
+        if ignores_drain or not awaits_store:
+            send = partial(send, ignores_drain=ignores_drain, awaits_store=awaits_store)
         if self.outbox_limit is not None:
             self._check_sendable(self._state.driver_for_broadcast(ignores_drain), payloads, topic)
             send = partial(_send_admitted, self.outbox_limit, send)
@@ -217,9 +219,10 @@ class Broadcaster:
         provenance: Provenance | None,
         *,
         ignores_drain: bool = False,
+        awaits_store: bool = True,
     ) -> Receipt:
         assert self._spans is not None
-        send = partial(self._send, ignores_drain=ignores_drain)
+        send = partial(self._send, ignores_drain=ignores_drain, awaits_store=awaits_store)
         trace_context = trace_context or self._spans.current()
         if not (trace_context and trace_context[-1] & wire.TRACE_SAMPLED):
             return await send(
@@ -244,6 +247,7 @@ class Broadcaster:
         provenance: Provenance | None,
         *,
         ignores_drain: bool = False,
+        awaits_store: bool = True,
     ) -> Receipt:
         driver = self._state.driver_for_broadcast(ignores_drain)
         self._thread_id = get_ident()
@@ -317,7 +321,8 @@ class Broadcaster:
                 await asyncio.sleep(0)
                 if index < len(payloads):
                     self._state.driver_for_broadcast(ignores_drain)
-        if last_small_seq and self._state.store is not None and self._state.store.durable:
+        store = self._state.store
+        if last_small_seq and awaits_store and store is not None and store.durable:
             error_text = f"message {last_seq} is being sent but is not yet stored"
             if first_seq != last_seq:
                 error_text = (

@@ -36,10 +36,12 @@ class EntryTable:
 
     def put(self, key: str, entry: MapEntry, attribution: Attribution) -> None:
         """Add or replace an entry."""
-        self.discard(key)
+        bucket = bucket_of(key)
+        if key in self.entries:
+            self._remove(key, bucket)
         self.revision += 1
         self.entries[key] = entry
-        self.buckets[bucket_of(key)].add(key)
+        self.buckets[bucket].add(key)
         if entry.is_deleted:
             insort(self.tombstones, (entry.version, key))
         if keys := self.keys_by_attribution.setdefault(attribution, set()):
@@ -48,25 +50,28 @@ class EntryTable:
             self.attribution_bytes += attribution.size
         keys.add(key)
         self.attributions[key] = attribution
-        self._count(key, 1)
+        self._count(key, bucket, 1)
 
     def discard(self, key: str) -> None:
         """Remove a key's entry, if there is one."""
-        if key not in self.entries:
-            return
-        self._count(key, -1)
+        if key in self.entries:
+            self._remove(key, bucket_of(key))
+
+    def _remove(self, key: str, bucket: int) -> None:
+        self._count(key, bucket, -1)
         self.revision += 1
         entry = self.entries.pop(key)
-        self.buckets[bucket_of(key)].remove(key)
+        self.buckets[bucket].remove(key)
         if entry.is_deleted:
             del self.tombstones[bisect_left(self.tombstones, (entry.version, key))]
         attribution = self.attributions.pop(key)
-        self.keys_by_attribution[attribution].remove(key)
-        if not self.keys_by_attribution[attribution]:
+        keys = self.keys_by_attribution[attribution]
+        keys.remove(key)
+        if not keys:
             del self.keys_by_attribution[attribution]
             self.attribution_bytes -= attribution.size
 
-    def _count(self, key: str, sign: int) -> None:
+    def _count(self, key: str, bucket: int, sign: int) -> None:
         """Add an entry to the subclass's totals, or with a `sign` of -1, subtract it."""
 
 
@@ -85,7 +90,7 @@ class EvictedTombstones(EntryTable):
         """What counts toward MAX_EVICTED_BYTES."""
         return self._key_bytes + self.attribution_bytes
 
-    def _count(self, key: str, sign: int) -> None:
+    def _count(self, key: str, bucket: int, sign: int) -> None:  # noqa: ARG002
         self._key_bytes += sign * _size_of(key)
 
     def is_too_old(self, key: str, tombstone: MapEntry) -> bool:
