@@ -149,16 +149,26 @@ class Forwarder:
         put_back(self._subscription, unsent)
         return bool(unsent)
 
-    async def acknowledge(self, ack_id: object) -> None:
-        """Acknowledge a message and wait until the ack is durable."""
-        ack = self._ack_callbacks.pop(ack_id, None) if isinstance(ack_id, int) else None
-        if ack is None:
+    async def acknowledge(self, ack_ids: list[object]) -> None:
+        """Acknowledge messages and wait until the acks are durable.
+
+        An unknown ID raises LocalProtocolError, but does not keep the others from taking effect.
+        """
+        writes = []
+        unknown_ids = []
+        for ack_id in ack_ids:
+            if isinstance(ack_id, int) and ack_id in self._ack_callbacks:
+                writes.append(self._ack_callbacks.pop(ack_id)())
+            else:
+                unknown_ids.append(ack_id)
+        for write in writes:
+            await write
+        if unknown_ids:
             raise LocalProtocolError(
-                f"no message with ack ID {ack_id!r:.40} is awaiting ack(): it was already "
+                f"no message with ack ID {unknown_ids[0]!r:.40} is awaiting ack(): it was already "
                 f"acknowledged, or is older than the last {MAX_UNACKED_MESSAGES} and will be "
                 "redelivered"
             )
-        await ack()
 
     async def run(self) -> None:
         """Send messages until the subscription ends.

@@ -6,11 +6,11 @@ fills the buffer's `read_ahead`, from which later reads take their messages with
 
 import asyncio
 import contextlib
-import functools
 from collections.abc import (
     Callable,
     Iterator,
 )
+from functools import partial
 from types import TracebackType
 from typing import (
     Any,
@@ -40,6 +40,7 @@ from plumtree_quic.node.pubsub.subscription import (
     raise_on_gap,
     wait_for_change,
 )
+from plumtree_quic.node.state import NodeState
 
 _T = TypeVar("_T")
 
@@ -48,7 +49,8 @@ class BlockingSubscription(NotPicklable, Generic[_T]):
     """A blocking subscription. Iterate over it with ``for message in subscription``.
 
     It ends when you exit its `with` block, call `close` or drop the last reference to it.
-    `message.ack()` blocks until the acknowledgment has been written to the store.
+    `message.ack()` blocks until the acknowledgment has been written to the store, and
+    `message.ack_nowait()` does not.
 
     Example::
 
@@ -61,12 +63,14 @@ class BlockingSubscription(NotPicklable, Generic[_T]):
         self,
         subscription: AnySubscription,
         wait: BlockingRunner,
+        state: NodeState,
         *,
         manual_ack: bool,
         on_gap: Callable[[], object] | None = None,
     ) -> None:
         self._subscription = subscription
         self._wait = wait
+        self._state = state
         self._manual_ack = manual_ack
         self._on_gap = on_gap
 
@@ -151,7 +155,7 @@ class BlockingSubscription(NotPicklable, Generic[_T]):
 
     def _with_blocking_ack(self, item: _T) -> _T:
         if isinstance(item, Message):
-            return cast(_T, with_blocking_ack(item, self._wait))
+            return cast(_T, with_blocking_ack(item, self._wait, partial(_call_soon, self._state)))
         return item
 
     async def _read_on_loop(self, max_count: int, timeout_s: float | None) -> list[_T]:
@@ -180,8 +184,16 @@ class BlockingSubscription(NotPicklable, Generic[_T]):
         return items
 
 
+def _call_soon(state: NodeState, function: Callable[[], None]) -> None:
+    """Schedule `function` on a running node's event loop. Raises NodeClosed or IdentityConflict."""
+    try:
+        state.driver().loop.call_soon_threadsafe(function)
+    except RuntimeError:
+        raise NodeClosed("the event loop is closed")
+
+
 def subscribe_blocking(
-    bound: "functools.partial[Any]", wait: BlockingRunner
+    bound: "partial[Any]", wait: BlockingRunner, state: NodeState
 ) -> BlockingSubscription[Any]:
     """Run a call of `Node.subscribe` on the node's event loop, and wrap its result."""
     manual_ack = bound.keywords.get("ack") == "manual"
@@ -195,4 +207,4 @@ def subscribe_blocking(
     # The loop runs between reads anyway. During a yield, another thread could take the message
     # that a read has counted on, and leave it waiting without a timeout.
     disable_yielding(subscription)
-    return BlockingSubscription(subscription, wait, manual_ack=manual_ack, on_gap=on_gap)
+    return BlockingSubscription(subscription, wait, state, manual_ack=manual_ack, on_gap=on_gap)

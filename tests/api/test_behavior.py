@@ -404,6 +404,32 @@ async def test_message_stays_unacknowledged_after_its_last_retry(api, define):
     assert api.unacknowledged() == 2
 
 
+async def test_subscriber_can_acknowledge_without_waiting(api, define):
+    def handle(message):
+        message.ack_nowait()
+        api.seen.append(int(message.payload))
+
+    await api.subscriber(define(handle), ack="manual", name="billing")
+    await api.publish(1, 2, 3)
+    await until(lambda: api.seen == [1, 2, 3] and not api.unacknowledged())
+
+
+async def test_reader_can_acknowledge_without_waiting(api):
+    subscription = await api.subscribe(ack="manual", name="billing")
+    await api.publish(1, 2, 3)
+    _, *messages = [await api.next(subscription) for _ in range(3)]
+    for message in messages:
+        await api.call(message.ack_nowait)
+    await until(lambda: api.unacknowledged() == 1)
+
+
+async def test_ack_nowait_requires_manual_acks(api):
+    subscription = await api.subscribe()
+    await api.publish(1)
+    with pytest.raises(LocalProtocolError, match="cannot be acknowledged"):
+        (await api.next(subscription)).ack_nowait()
+
+
 # --- dead letters ---------------------------------------------------------------------------------
 
 

@@ -102,7 +102,12 @@ class SubscriberTask(SubscriberRunner):
         """Return `message` with an `ack` that blocks until the node confirms the acknowledgment."""
         if message._acknowledge is None:
             return message
-        return with_blocking_ack(message, partial(wait_for, loop), lambda: running_loop() is loop)
+        return with_blocking_ack(
+            message,
+            partial(wait_for, loop),
+            loop.call_soon_threadsafe,
+            lambda: running_loop() is loop,
+        )
 
     async def _supervise(self) -> None:
         try:

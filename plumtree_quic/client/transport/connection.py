@@ -10,7 +10,6 @@ import logging
 import math
 import os
 import random
-from collections.abc import Awaitable, Coroutine
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -25,13 +24,13 @@ from plumtree_quic.client.protocol.session import (
     wake,
 )
 from plumtree_quic.client.transport.access_errors import explain_permission_error
+from plumtree_quic.client.transport.acks import Ack, AckSender, ack_session
 from plumtree_quic.client.transport.driver import ClientDriver
 from plumtree_quic.concurrency.paths import AbsolutePath
 from plumtree_quic.errors import LinkError, PlumtreeError, ReplyLost, TimedOut
 from plumtree_quic.instance_dirs import start_advice
 
 if TYPE_CHECKING:
-    from plumtree_quic.api.message import Message
     from plumtree_quic.client.protocol.subscription_queue import SubscriptionQueue
 
 logger = logging.getLogger("plumtree_quic")
@@ -49,8 +48,6 @@ _PERMISSION_RETRY_S = 0.25
 # The node enforces each call's timeout and reports a more specific error, so the client waits this
 # much longer.
 _TIMEOUT_GRACE_S = 0.5
-# How long the node may take to write an acknowledgment to its message store.
-_ACK_TIMEOUT_S = 30.0
 # How long `close` waits for in-flight calls of these kinds.
 _OPS_TO_FINISH = ("ack", "report")
 _CLOSE_TIMEOUT_S = 5.0
@@ -80,6 +77,7 @@ class Connection:
         self.timeout_s = timeout_s
         self.is_open = True
         self.reporter = Reporter()
+        self._acks = AckSender(driver, self.wait_call)
         self._directory = Path(directory)
         self._has_connected: bool = previous is not None and previous._has_connected
         # The last session to answer. Older ones, to leaving nodes, still finish calls and acks.
@@ -104,6 +102,7 @@ class Connection:
         """Report the last losses, wait for that and for acknowledgments, then `abort`."""
         deadline = self.driver.now() + _CLOSE_TIMEOUT_S
         try:
+            self._acks.flush()
             self.reporter.send(self._session, is_last=True)
             calls = [call for session in self.driver.sockets for call in session.calls.values()]
             for call in calls:
@@ -124,6 +123,7 @@ class Connection:
         """Close all sessions permanently. A new `Connection` can take over the subscriptions."""
         self.is_open = False
         self.reporter.sources.clear()
+        self._acks.flush()
         for session in tuple(self.driver.sockets):
             self.driver.flush(session)
             session.close("the client was closed")
@@ -268,7 +268,7 @@ class Connection:
             for queue in lost_queues:
                 self._queues[queue] = None
             for queue in self._queues:
-                queue.buffer.discard(lambda message: _ack_session(message) is session)
+                queue.buffer.discard(lambda message: ack_session(message) is session)
             if lost_queues and self.is_open:
                 text = "lost the connection to %s; %d subscriptions are waiting for a node"
                 self._warn("client.lost", text, session.path, len(lost_queues))
@@ -284,6 +284,14 @@ class Connection:
 
     async def keep_connected(self) -> None:
         """Reconnect whenever there are subscriptions, and send reports, until `close`."""
+        self._acks.may_queue = True
+        try:
+            await self._keep_connected()
+        finally:  # the process may be about to exit
+            self._acks.may_queue = False
+            self._acks.flush()
+
+    async def _keep_connected(self) -> None:
         while self.is_open:
             try:
                 if self._queues:
@@ -398,7 +406,7 @@ class Connection:
             if reason := answer.pop("dead_letter_error", None):
                 self.driver.log(partial(queue.on_dead_letter_error, reason))
             queue.on_accepted(call.session.node_id, answer)
-            queue.put_frames(call.items, partial(_Ack, self, call))
+            queue.put_frames(call.items, partial(Ack, self._acks, call))
             if call.session.is_leaving:
                 self._wake_all()  # another node may be able to take over
         elif isinstance(call.error, CallNotStarted) or not call.session.is_open:
@@ -423,6 +431,7 @@ class Connection:
         self, queue: "SubscriptionQueue", error: PlumtreeError | None = None
     ) -> None:
         """Close a subscription."""
+        self._acks.flush()  # the node accepts them only while the subscription is open
         self._queues.pop(queue, None)
         queue.close(error)
 
@@ -439,40 +448,3 @@ def _file_id(path: Path) -> object:
     except OSError:
         return path
     return status.st_dev, status.st_ino
-
-
-def _ack_session(message: "Message") -> Session | None:
-    """Return the only session on which `message` can be acknowledged, if it needs an ack."""
-    ack = message._acknowledge
-    return ack._subscription.session if isinstance(ack, _Ack) else None
-
-
-class _Ack:
-    """Implements one message's `ack`. Repeated calls send only one acknowledgment."""
-
-    __slots__ = ("_call", "_connection", "_cursor", "_subscription")
-
-    def __init__(self, connection: Connection, subscription: ClientCall, cursor: int) -> None:
-        self._connection = connection
-        self._subscription = subscription
-        self._cursor = cursor
-        self._call: ClientCall | None = None
-
-    @property
-    def was_sent(self) -> bool:
-        # After a failed ack, the message is redelivered unless the node had stored the ack.
-        return self._call is not None and self._call.error is None
-
-    def __call__(self) -> Awaitable[None]:
-        return self._connection.driver.execute(self._start)
-
-    def _start(self) -> Coroutine[Any, Any, None]:
-        # Start the call synchronously, so that it is sent before the subscription is canceled.
-        if self._call is None:
-            # "place" is the message's cursor (its position), as the node sent it.
-            fields = {"op": "ack", "subscription": self._subscription.number, "place": self._cursor}
-            self._call = self._subscription.session.start(fields)
-        return self._wait(self._call)
-
-    async def _wait(self, call: ClientCall) -> None:
-        await self._connection.wait_call(call, self._connection.driver.now() + _ACK_TIMEOUT_S)

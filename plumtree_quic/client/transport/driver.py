@@ -55,6 +55,10 @@ class ClientDriver(ABC):
     def execute(self, start: Callable[[], Coroutine[Any, Any, None]]) -> Awaitable[None]:
         """Call `start` now, and run its coroutine even if the result is never awaited."""
 
+    def call_now(self, function: Callable[[], object]) -> None:
+        """Run `function` as a step, on behalf of the application. It must not block."""
+        function()
+
     @abstractmethod
     def call_soon(self, function: Callable[[], object]) -> None:
         """Schedule `function` to run between steps. Safe from any thread or a finalizer."""

@@ -262,6 +262,14 @@ class ThreadDriver(ClientDriver):
         self.run(main())
         return AlreadyDone()
 
+    def call_now(self, function: Callable[[], object]) -> None:
+        """Like `call_soon`, but raise in a forked child, and write any logs."""
+        if self.is_forked_copy:
+            raise self._unusable_error()
+        self.call_soon(function)
+        if not self.is_reentrant_call:
+            self._write_logs()
+
     def call_soon(self, function: Callable[[], object]) -> None:
         """Run `function` now, or after the current step if this call interrupted one."""
         if self.is_forked_copy:
