@@ -5,7 +5,7 @@ from functools import cached_property, lru_cache
 
 import attrs
 
-from plumtree_quic.config.patterns import PatternTree, compile_patterns
+from plumtree_quic.config.patterns import MAX_CACHED_MATCHES, PatternTree, compile_patterns
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.keys import Audience
 
@@ -89,6 +89,7 @@ class RuleIndex:
         self._by_path: PatternTree[int] = PatternTree("/")
         self._by_lowercase_path: PatternTree[int] = PatternTree("/")
         self._by_read_topic: PatternTree[int] = PatternTree()
+        self._by_node: dict[NodeId, list[int]] = {}
         for number, rule in enumerate(self.rules):
             paths = self._by_lowercase_path if rule.ignores_case else self._by_path
             for pattern in rule._patterns["identities"]:
@@ -99,11 +100,21 @@ class RuleIndex:
 
     def first_match(self, node_id: NodeId, action: str, topic: str | None) -> int | None:
         """Return the number of the first rule that applies. See `Rule.concerns`."""
-        path = node_id.path
-        for number in sorted(self._by_path.find(path) + self._by_lowercase_path.find(path.lower())):
-            if self.rules[number].concerns(node_id, action, topic):
+        for number in self._numbers_for(node_id):
+            if self.rules[number].covers(action, topic):
                 return number
         return None
+
+    def _numbers_for(self, node_id: NodeId) -> list[int]:
+        """Return the numbers of the rules that name this node, in order."""
+        numbers = self._by_node.get(node_id)
+        if numbers is None:
+            path = node_id.path
+            numbers = sorted(self._by_path.find(path) + self._by_lowercase_path.find(path.lower()))
+            if len(self._by_node) >= MAX_CACHED_MATCHES:
+                self._by_node.clear()
+            self._by_node[node_id] = numbers
+        return numbers
 
     def readers(self, topic: str | None) -> set[str]:
         """Return the identity patterns of the rules about reading `topic`, or any topic."""
