@@ -2,44 +2,55 @@
 
 import random
 
+import pytest
+
 from plumtree_quic import NodeId
 from plumtree_quic.messages.keys import Audience
 from plumtree_quic.messages.maps import UNKNOWN, Attribution
 from plumtree_quic.node.maps.file import MapFile
 from plumtree_quic.proto.maps.state import MapState
-from plumtree_quic.wire import maps
+from plumtree_quic.wire import map_encoder, maps
 
 AUTHORS = [UNKNOWN, *(Attribution(NodeId(f"spiffe://test/{name}")) for name in "abc")]
 
 
-def test_every_kind_of_change_is_encoded(monkeypatch):
+@pytest.mark.parametrize("block_size", [1, 2, 4])
+def test_every_kind_of_change_is_encoded(monkeypatch, block_size):
+    monkeypatch.setattr(map_encoder, "MIN_BLOCK_ENTRIES", block_size)
+    monkeypatch.setattr(map_encoder, "MAX_BLOCK_ENTRIES", 3 * block_size)
     monkeypatch.setattr("plumtree_quic.proto.maps.state.MAX_TOMBSTONES", 3)
     rng = random.Random(1)
     state = MapState()
-    encoder = maps.MapEncoder()
+    encoder = map_encoder.MapEncoder()
     for now in range(1_000, 500_000, 1_000):
         key = f"clé{rng.randrange(20)}"
         if key in state.entries and rng.random() < 0.2:
             state.set_audience(key, Audience((f"/{now}",), ()), now)
         else:
             state.write({key: rng.choice([None, b"", rng.randbytes(70)])}, now, rng.choice(AUTHORS))
-        body = encoder.pack(state.entries.items(), state.attributions)
+        if rng.random() < 0.3:
+            continue  # several changes at once
+        body = encoder.pack(state.entries, state.attributions)
+        assert body == maps.pack_attributed(state.entries.items(), state.attributions)
         known = {key: each for key, each in state.attributions.items() if each != UNKNOWN}
         assert maps.read_attributed(body) == (list(state.entries.items()), known)
-        assert len(encoder._cache) <= 1.1 * len(state.entries)
+        assert encoder._blocks.keys() <= state.entries.keys()
 
 
-async def test_saving_encodes_only_the_changed_entry(monkeypatch, tmp_path):
+async def test_saving_encodes_only_the_blocks_around_a_change(monkeypatch, tmp_path):
     state = MapState()
     file = MapFile(tmp_path / "flags.map", state)
-    state.write({str(number): b"old" for number in range(100)}, 1_000)
+    state.write({str(number): b"old" for number in range(1_000)}, 1_000)
     await file.save()
     encoded = []
     pack = maps.pack_items
     monkeypatch.setattr(maps, "pack_items", lambda items: encoded.extend(items) or pack(items))
-    changed = state.write({"7": b"new"}, 2_000)
-    await file.save()
-    assert encoded == changed
+    for number in range(0, 1_000, 97):
+        encoded.clear()
+        (changed,) = state.write({str(number): b"new"}, 2_000)
+        await file.save()
+        assert changed in encoded
+        assert len(encoded) <= 4 * map_encoder.MIN_BLOCK_ENTRIES
     loaded = MapState()
     assert MapFile(tmp_path / "flags.map", loaded).load()
     assert loaded.entries == state.entries

@@ -22,7 +22,8 @@ from plumtree_quic.messages.maps import Attributions, MapEntry, MapItems
 from plumtree_quic.node.state_dir import is_damage, read_file, write_atomically
 from plumtree_quic.proto.maps.state import MapState
 from plumtree_quic.proto.maps.tables import EntryTable
-from plumtree_quic.wire.maps import MapEncoder, read_attributed
+from plumtree_quic.wire.map_encoder import MapEncoder
+from plumtree_quic.wire.maps import read_attributed
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -77,7 +78,7 @@ class _TableFile:
         if self.is_optional and not entries:
             self.path.unlink(missing_ok=True)
             return
-        body = self._encoder.pack(entries.items(), attributions)
+        body = self._encoder.pack(entries, attributions)
         write_atomically(self.path, b"%b\n%b" % (_header(body), body))
 
 
