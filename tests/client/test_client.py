@@ -27,7 +27,7 @@ from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.client.transport.connection import Connection
 from plumtree_quic.client.transport.driver import ClientDriver
 from plumtree_quic.config.patterns import Topic
-from plumtree_quic.driver.coverage import CoverageChecker
+from plumtree_quic.proto.flow.coverage import CoverageQueries
 from tests.rigs import inside, nodes
 from tests.rigs.clients import read, run, serving
 from tests.rigs.terminals import address_of, started
@@ -604,13 +604,14 @@ async def test_unawaited_acks_are_flushed_when_the_client_closes(pki, tmp_path):
 
 async def test_coverage_of_a_split_broadcast_many_takes_one_query(pki, tmp_path, monkeypatch):
     queried = set()
-    query = CoverageChecker.query
+    query = CoverageQueries.query_range
 
-    def record_query(checker, epoch, first, last, *rest, **options):
-        queried.add((first, last))
-        return query(checker, epoch, first, last, *rest, **options)
+    def record_query(*args, **options):
+        if options.get("is_strict"):
+            queried.add(options["span"])
+        return query(*args, **options)
 
-    monkeypatch.setattr(CoverageChecker, "query", record_query)
+    monkeypatch.setattr(CoverageQueries, "query_range", record_query)
     async with (
         serving(pki, tmp_path) as node,
         nodes.node(pki, "b", seeds=[node.address]),

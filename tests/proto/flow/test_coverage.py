@@ -1,11 +1,12 @@
 """Coverage queries: sent down the tree, aggregated on the way back, bounded in size and time."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from plumtree_quic.messages.broadcast import CoverageQuery, CoverageReply
-from plumtree_quic.proto.effects import Covered, Send
-from plumtree_quic.proto.flow import coverage
+from plumtree_quic.proto.effects import Send
+from plumtree_quic.proto.flow import coverage, query_rates
 from plumtree_quic.proto.flow.coverage import (
     CHILD_TIMEOUT_FRACTION,
     FLUSH_FRACTION,
@@ -36,13 +37,18 @@ class Rig:
     def _links(self, origin, wide):
         return self.links if wide else self.links[: self.children]
 
-    def query(self, peer="d", *, number=1, wide=False, timeout_s=1.0):
-        message = CoverageQuery(ORIGIN, 1, 5, number, wide, timeout_s, 5)
+    def query(self, peer="d", *, number=1, wide=False, timeout_s=1.0, start_seq=0):
+        message = CoverageQuery(ORIGIN, 1, 5, number, wide, timeout_s, 5, start_seq)
         return self.queries.on_query(node(peer), message, self.now)
 
     def reply(self, peer, *names, number=1, origin=ORIGIN, last=True):
         message = CoverageReply(origin, 1, 5, number, b"".join(prefixes(*names)), last)
         return self.queries.on_reply(node(peer), message, self.now)
+
+    def receive_message(self):
+        self.has_message = True
+        self.queries.on_received(ORIGIN, 1, 4, 6)
+        return self.advance(0.0)
 
     def advance(self, seconds):
         self.now += seconds
@@ -129,8 +135,7 @@ def test_silent_child_does_not_hide_other_members():
     assert replies(rig.advance(FLUSH_FRACTION)) == [("d", b"".join(prefixes("x")), False)]
     # After the first flush, each reply is forwarded immediately, as is the relay's own key.
     assert replies(rig.reply("b", "y", "z")) == [("d", b"".join(prefixes("y", "z")), False)]
-    rig.has_message = True
-    assert replies(rig.advance(0.02)) == [("d", ME[:KEY_PREFIX_BYTES], False)]
+    assert replies(rig.receive_message()) == [("d", ME[:KEY_PREFIX_BYTES], False)]
     assert replies(rig.reply("c", "y", "v")) == [("d", b"".join(prefixes("v")), True)]
     assert rig.queries._key_count == 0
 
@@ -213,20 +218,33 @@ def test_node_reports_itself_only_once_it_has_the_message():
     rig.has_message = False
     assert replies(rig.query()) == []
     assert replies(rig.advance(0.5)) == []
-    rig.has_message = True
-    assert replies(rig.advance(0.1)) == [("d", ME[:KEY_PREFIX_BYTES], True)]
+    assert rig.queries.next_deadline() == 1.0  # it does not poll
+    for other in ((ME, 1, 5, 5), (ORIGIN, 2, 5, 5), (ORIGIN, 1, 1, 4), (ORIGIN, 1, 6, 9)):
+        rig.queries.on_received(*other)
+    assert rig.queries.next_deadline() == 1.0
+    assert replies(rig.receive_message()) == [("d", ME[:KEY_PREFIX_BYTES], True)]
     rig.has_message = False
     rig.query(number=2)
     assert replies(rig.advance(1.0)) == [("d", b"", True)]
 
 
-def test_origin_collects_all_reported_keys_except_its_own():
-    rig = Rig()
-    number, effects = rig.queries.query_message(1, 5, 5, 1.0, 0.0, wide=False)
+def test_flow_control_query_is_rechecked_while_a_subscriber_is_behind():
+    rig = Rig(children=0)
+    rig.has_message = False
+    rig.query(start_seq=1)
+    rig.has_message = True
+    assert replies(rig.advance(coverage.POLL_INTERVAL_S)) == [("d", ME[:KEY_PREFIX_BYTES], True)]
+
+
+def test_origin_takes_a_limited_number_of_keys_from_each_child(monkeypatch):
+    monkeypatch.setattr(coverage, "MAX_KEYS_PER_QUERY", 3)
+    rig, tally = Rig(), Tally(99)
+    effects = rig.queries.query_range(tally, 1, (5, 5), 1.0, 0.0, wide=False, is_strict=True)
     assert queried(effects) == ["a", "b"]
-    rig.reply("a", "x", number=number, origin=ME)
-    (covered,) = rig.reply("b", "x", "y", number=number, origin=ME)
-    assert covered == Covered(1, 5, number, tuple(prefixes("x", "y")))
+    for names in ("uv", "wx", "y"):
+        rig.reply("a", *names, origin=ME, last=False)
+    rig.reply("b", "z", origin=ME)
+    assert tally.prefixes == prefixes(*"uvwz")
 
 
 def test_unsolicited_or_repeated_reply_is_ignored():
@@ -256,11 +274,37 @@ def test_queries_over_the_rate_or_open_limit_get_empty_replies():
     admitted = []
     for peer in range(5):
         numbers = range(1_000 * peer, 1_000 * peer + 200)
-        admitted.append(sum(not replies(rig.query(f"p{peer}", number=each)) for each in numbers))
-    burst = coverage.QUERIES_BURST
+        results = [rig.query(f"p{peer}", number=each, wide=True) for each in numbers]
+        admitted.append(sum(not replies(each) for each in results))
+    _, burst = query_rates.QUERIES_PER_S
     reserve = coverage.RESERVED_QUERIES_PER_LINK
     assert admitted == [burst, burst, MAX_OPEN_QUERIES - 2 * burst, reserve, reserve]
     assert len(rig.queries._queries) == MAX_OPEN_QUERIES + 2 * reserve
+
+
+def flood(rig, count, **options):
+    """Return how many of that many queries a leaf confirms, and how many it refuses."""
+    keys = [
+        keys for each in range(count) for _, keys, _ in replies(rig.query(number=each, **options))
+    ]
+    return len(keys) - keys.count(b""), keys.count(b"")
+
+
+def test_tree_queries_have_a_higher_limit_and_leave_room_for_flow_control():
+    rig = Rig(children=0)
+    assert flood(rig, 5_000) == (query_rates.FAST_QUERIES_PER_S[1], query_rates.REFUSALS_PER_S[1])
+    assert replies(rig.query(number=9_999, start_seq=1)) == [("d", ME[:KEY_PREFIX_BYTES], True)]
+
+
+@pytest.mark.parametrize(
+    ("arrive", "go"), [("on_member_alive", "on_member_gone"), ("link_up", "link_down")]
+)
+def test_low_limit_applies_to_every_query_beside_the_last_release(arrive, go):
+    rig = Rig(children=0)
+    getattr(rig.queries.rates, arrive)(node("old"), 7)
+    assert flood(rig, 200) == (100, 100)
+    getattr(rig.queries.rates, go)(node("old"))
+    assert flood(rig, 200) == (100, 100)  # the first hundred are duplicates
 
 
 def test_keys_are_limited_per_query_and_in_total(monkeypatch):
@@ -308,9 +352,9 @@ def test_wide_query_finds_every_reachable_node_once(data):
         )
         for name in names
     }
-    _, effects = cores["n0"].query_message(1, 1, 1, 1.0, 0.0, wide=True)
+    tally = Tally(count)
+    effects = cores["n0"].query_range(tally, 1, (1, 1), 1.0, 0.0, wide=True, is_strict=True)
     queue = [("n0", each) for each in effects]
-    covered = []
     frames = 0
     while queue:
         # Frames are ordered within a link, but not across links.
@@ -320,9 +364,6 @@ def test_wide_query_finds_every_reachable_node_once(data):
             at for at, each in enumerate(queue) if (each[0], getattr(each[1], "peer", "")) == route
         )
         name, effect = queue.pop(at)
-        if isinstance(effect, Covered):
-            covered.append(effect)
-            continue
         frames += 1
         to, message = effect.peer.name, effect.message
         handler = "on_query" if isinstance(message, CoverageQuery) else "on_reply"
@@ -333,7 +374,7 @@ def test_wide_query_finds_every_reachable_node_once(data):
             if each not in reached:
                 reached.add(each)
                 todo.append(each)
-    (found,) = covered
-    assert sorted(found.keys) == sorted(prefixes(*(reached - {"n0"})))
+    assert tally.finished == 1
+    assert sorted(tally.prefixes) == sorted(prefixes(*(reached - {"n0"})))
     assert frames <= 4 * len(edges)
     assert not any(each._queries for each in cores.values())
