@@ -103,7 +103,11 @@ def broadcast(
     payload_bytes = parse_payload(payload)
 
     async def operation(connection: Connection, timeout_s: float) -> PublishResult:
+        now = connection.driver.now
+        if connection.bursts.on_call(now()):
+            fields["more"] = True
         call = await connection.call(fields, payload_bytes, timeout_s)
+        connection.bursts.on_return(now())
         return _message_id(call), connection, {call.session: [call.number]}
 
     return Send(operation, fields, (payload_bytes,))

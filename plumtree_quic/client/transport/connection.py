@@ -26,6 +26,7 @@ from plumtree_quic.client.protocol.session import (
 from plumtree_quic.client.transport.access_errors import explain_permission_error
 from plumtree_quic.client.transport.acks import Ack, AckSender, ack_session
 from plumtree_quic.client.transport.driver import ClientDriver
+from plumtree_quic.concurrency.bursts import BurstDetector
 from plumtree_quic.concurrency.paths import AbsolutePath
 from plumtree_quic.errors import LinkError, PlumtreeError, ReplyLost, TimedOut
 from plumtree_quic.instance_dirs import start_advice
@@ -78,6 +79,7 @@ class Connection:
         self.is_open = True
         self.reporter = Reporter()
         self._acks = AckSender(driver, self.wait_call)
+        self.bursts = BurstDetector()
         self._directory = Path(directory)
         self._has_connected: bool = previous is not None and previous._has_connected
         # The last session to answer. Older ones, to leaving nodes, still finish calls and acks.
