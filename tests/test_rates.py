@@ -2,7 +2,7 @@
 
 import pytest
 
-from plumtree_quic.rates import Throttle, TokenBucket, poll_interval
+from plumtree_quic.rates import MAX_SHARES, SharedRate, Throttle, TokenBucket, poll_interval
 
 
 def taken(take, count):
@@ -58,3 +58,36 @@ def test_throttle_counts_and_resets_each_key_separately():
 @pytest.mark.parametrize(("waited_s", "interval_s"), [(0, 0.05), (0.4, 0.05), (2, 0.2), (1e6, 0.5)])
 def test_polling_slows_down_in_proportion_to_the_wait(waited_s, interval_s):
     assert poll_interval(0.05, waited_s) == interval_s
+
+
+def send_when_ready(rates, seconds):
+    """Let each of `rates` send as often as it may, up to 10 kHz. Return how often each did."""
+    counts = [0] * len(rates)
+    for tick in range(seconds * 10_000):
+        now = tick / 10_000
+        for index, rate in enumerate(rates):
+            if rate.ready_at <= now:
+                counts[index] += 1
+                rate.record_own(now)
+                for other in set(rates) - {rate}:
+                    other.record(index, now)
+    return counts
+
+
+@pytest.mark.parametrize("count", [1, 5, MAX_SHARES])
+def test_shared_rate_is_split_equally(count):
+    counts = send_when_ready([SharedRate(200, 64) for _ in range(count)], 2)
+    assert sum(counts) == pytest.approx(64 + 2 * 200, rel=0.1)
+    assert max(counts) - min(counts) <= 2
+
+
+def test_any_number_of_other_senders_delays_an_event_by_a_limited_time():
+    rate = SharedRate(100, 10)
+    for sender in range(10_000):
+        rate.record(sender, 0.0)
+    for _ in range(100):
+        rate.record_own(0.0)
+    assert rate.ready_at == pytest.approx(2 * MAX_SHARES / 100)
+    # Its debt is limited too.
+    rate.record_own(1.0)
+    assert rate.ready_at < 1.0

@@ -1,0 +1,139 @@
+"""Busy publishers share bundles, and a flood is slowed down. Nobody's messages are dropped."""
+
+import asyncio
+import contextlib
+import time
+
+import pytest
+
+from plumtree_quic import PlumtreeConfig
+from plumtree_quic.driver.auth import quota
+from plumtree_quic.driver.publish import batch
+from plumtree_quic.testing import cluster
+from tests.rigs.private import virtual
+from tests.rigs.topology import connected_by
+
+SCALE = 20
+SECONDS = 20  # long enough to use up every burst, and for a disconnection to follow
+PENALTIES = ("frames_throttled", "peers_demoted", "peers_cut", "links_down")
+
+
+@pytest.fixture(autouse=True)
+def lower_limits(monkeypatch):
+    for module, name in (
+        (quota, "OWN_BUNDLES_PER_S"),
+        (quota, "ALL_BUNDLES_PER_S"),
+        (quota, "SIGNATURES_PER_S"),
+        (batch, "BUNDLES_PER_S"),
+    ):
+        monkeypatch.setattr(module, name, tuple(each / SCALE for each in getattr(module, name)))
+
+
+async def publish_steadily(node, per_s, topic="steady"):
+    started_at = time.monotonic()
+    for number in range(per_s * SECONDS):
+        due_at = started_at + number / per_s
+        await asyncio.sleep(due_at - time.monotonic())
+        await node.broadcast(b"%f" % due_at, topic)
+
+
+def record_delays(node, topic="steady"):
+    delays = []
+
+    @node.subscriber(topic)
+    async def record(message):
+        delays.append(time.monotonic() - float(message.payload))
+
+    return delays
+
+
+@contextlib.contextmanager
+def unpenalized(nodes, also=()):
+    def count():
+        return [{name: each.stats()[name] for name in (*PENALTIES, *also)} for each in nodes]
+
+    before = count()
+    yield
+    assert count() == before
+
+
+@pytest.mark.parametrize("publisher_count", [1, 4])
+@virtual
+async def test_relayed_publishers_together_stay_within_the_quota_of_the_last_release(
+    publisher_count,
+):
+    names = [f"p{number}" for number in range(publisher_count)]
+    pairs = [("relay", name) for name in ("reader", *names)]
+    per_s = 4_000 // SCALE // publisher_count
+    async with cluster(0) as net, connected_by(net, pairs) as nodes:
+        delays = record_delays(nodes["reader"])
+        await asyncio.sleep(3)
+        with unpenalized([nodes["relay"]], also=["lanes_paused"]):
+            await asyncio.gather(*(publish_steadily(nodes[name], per_s) for name in names))
+            await asyncio.sleep(1)
+        stats = nodes["reader"].stats()
+    assert len(delays) == publisher_count * per_s * SECONDS
+    assert max(delays[len(delays) // 4 :]) < 2 * publisher_count * SCALE / 1_600
+    assert stats["bundles_delivered"] < (10_000 + 1_700 * SECONDS) / SCALE
+    assert (stats["frames_throttled"], stats["lanes_paused"]) == (0, 0)
+
+
+@virtual
+async def test_publisher_below_its_share_is_not_delayed_by_a_busy_one():
+    async with cluster(3) as (busy, calm, reader):
+        delays = record_delays(reader, "calm")
+        await asyncio.gather(
+            publish_steadily(busy, 4_000 // SCALE), publish_steadily(calm, 10, "calm")
+        )
+        await asyncio.sleep(1)
+    assert len(delays) == 10 * SECONDS
+    assert max(delays[1:]) < 0.001
+
+
+@pytest.mark.slow
+@pytest.mark.threat("member")
+@pytest.mark.parametrize("is_relayed", [False, True], ids=["mesh", "relayed"])
+@virtual
+async def test_flood_of_valid_bundles_is_slowed_and_delays_nobody_else(is_relayed):
+    """A member floods valid bundles. It is slowed to its quota, nothing is dropped, and the other
+    members' messages, its own probes and its own RPC are not delayed.
+    """
+    pairs = [("relay", name) for name in ("reader", "flooder", "calm")]
+    if not is_relayed:
+        pairs += [("reader", "flooder"), ("reader", "calm"), ("flooder", "calm")]
+    unbatched = {"config": PlumtreeConfig.lan(bundle_messages_max=1)}
+    async with cluster(0) as net, connected_by(net, pairs, flooder=unbatched) as nodes:
+        relay, reader, flooder, calm = nodes.values()
+        delays = record_delays(reader)
+        relay.handler("echo", echo)
+        await asyncio.sleep(3)
+        sent = 0
+
+        async def flood():
+            nonlocal sent
+            while True:
+                await flooder.broadcast(bytes(4_000), "flood")
+                sent += 1
+
+        async def call():
+            for _ in range(SECONDS):
+                assert await flooder.request(relay.id, b"x", 0.01, handler="echo") == b"x"
+                await asyncio.sleep(1)
+
+        with unpenalized([relay]):
+            flooding = asyncio.create_task(flood())
+            await asyncio.gather(publish_steadily(calm, 20), call())
+            flooding.cancel()
+            checked = relay.stats()["bundles_delivered"] - 20 * SECONDS
+            await asyncio.sleep(3)
+        assert relay.stats()["lanes_paused"]
+        assert reader.stats()["bundles_delivered"] == sent + 20 * SECONDS
+        assert not reader.stats()["frames_throttled"]
+    assert len(delays) == 20 * SECONDS
+    assert max(delays[20:]) < 0.01
+    rate, burst = quota.OWN_BUNDLES_PER_S
+    assert checked < 1.2 * (burst + rate * SECONDS)
+
+
+async def echo(request):
+    return request.payload
