@@ -36,10 +36,15 @@ class _Call:
 
 
 class CoverageChecker:
-    """The `covered` calls of a started driver."""
+    """The `covered` calls of a started driver.
+
+    Attributes:
+        is_active: whether `advance` and `next_deadline` must be called.
+    """
 
     def __init__(self, driver: "Driver") -> None:
         self._driver = driver
+        self.is_active = False
         self._planner: QueryPlanner[_Call] = QueryPlanner(lambda: self._members().keys())
         # Ordered sets of all calls, of those whose messages are still batched or buffered, and of
         # those that only wait for a reader to fetch the key of a private topic.
@@ -48,11 +53,6 @@ class CoverageChecker:
         self._awaiting_keys: dict[_Call, None] = {}
         self._cached_members: dict[bytes, NodeId] | None = None
         self._has_lost_member = False
-
-    @property
-    def is_active(self) -> bool:
-        """Whether `advance` and `next_deadline` must be called."""
-        return bool(self._calls) or not self._planner.is_idle
 
     @property
     def is_polling_links(self) -> bool:
@@ -80,6 +80,7 @@ class CoverageChecker:
         call = _Call(first_id, last_seq, min_count, min_fraction, deadline, loop.create_future())
         self._calls[call] = None
         self._unsent[call] = None
+        self.is_active = True
         self._driver.schedule_turn()
         timer = None if timeout_s is None else loop.call_at(deadline, self._on_timeout, call)
         try:
@@ -117,6 +118,7 @@ class CoverageChecker:
                 is_strict=True,
             )
             driver.perform(effects, now)
+        self.is_active = bool(self._calls) or not planner.is_idle
 
     def next_deadline(self) -> float:
         """Return when `advance` must next be called."""
