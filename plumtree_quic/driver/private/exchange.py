@@ -25,6 +25,7 @@ from plumtree_quic.messages.keys import (
     RelayedKeyRequest,
 )
 from plumtree_quic.net.interface import LinkProtocol
+from plumtree_quic.proto.keys.pacing import KeyPacer
 from plumtree_quic.security.private.keyring import Keyring
 from plumtree_quic.store.contract import MessageStore
 
@@ -65,8 +66,10 @@ class KeyExchange:
         timeout_s: float,
         can_hold_keys: bool,
     ) -> None:
+        self._driver = driver
         self._wall_ms = wall_ms
-        self.server = KeyServer(driver, admission, keyring, sealer)
+        pacer = KeyPacer(self._version_of)
+        self.server = KeyServer(driver, admission, keyring, sealer, pacer)
         self.relay = KeyRelay(
             driver,
             admission=admission,
@@ -82,6 +85,7 @@ class KeyExchange:
             persistence,
             keyring,
             self.server,
+            pacer,
             rng,
             timeout_s=timeout_s,
             can_hold_keys=can_hold_keys,
@@ -99,6 +103,10 @@ class KeyExchange:
             can_hold_keys=can_hold_keys,
             is_durable=store is not None and store.durable,
         )
+
+    def _version_of(self, peer: NodeId) -> tuple[int, int] | None:
+        link = self._driver.endpoint.link(peer)
+        return None if link is None else link.version
 
     def on_frame(self, link: LinkProtocol, peer: NodeId, frame: Frame, now: float) -> None:
         """Dispatch one of the `KEY_FRAMES`."""

@@ -21,8 +21,9 @@ from plumtree_quic.errors import WireError
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.keys import KeyRef, KeyReply, KeyRequest
 from plumtree_quic.messages.signed import Bundle
-from plumtree_quic.proto.effects import Deliver, Send
+from plumtree_quic.proto.effects import Deliver, Effect, Send
 from plumtree_quic.proto.keys.fetcher import FAILING_AFTER_S, MIN_REPLAY_RETENTION_S, KeyFetcher
+from plumtree_quic.proto.keys.pacing import KeyPacer
 from plumtree_quic.security.private.fair_map import FairMap
 from plumtree_quic.security.private.keyring import Keyring, TopicKey
 from plumtree_quic.store.contract import StoredBundle
@@ -81,6 +82,7 @@ class KeyClient:
     _persistence: Persistence
     _keyring: Keyring
     _server: KeyServer
+    _pacer: KeyPacer
     _rng: Random
     _timeout_s: float
     _can_hold_keys: bool
@@ -239,15 +241,18 @@ class KeyClient:
         return must_wait
 
     def _wake(self) -> None:
-        if self._fetcher.deadline < self.deadline:
-            self.deadline = self._fetcher.deadline
+        if (deadline := min(self._fetcher.deadline, self._pacer.deadline)) < self.deadline:
+            self.deadline = deadline
             self._driver.schedule_turn()
+
+    def _perform(self, effects: Iterable[Effect], now: float) -> None:
+        self._driver.perform(self._pacer.pace(effects, self.is_wanted, now), now)
 
     def ask(self, holder: NodeId, bundle: Bundle) -> None:
         """Ask a peer that holds a bundle for its missing keys. The origin's may have expired."""
         refs = dict.fromkeys(ref for ref, _ in self._missing_keys(bundle))
-        effects = [Send(holder, KeyRequest(*ref)) for ref in refs if self.is_wanted(ref)]
-        self._driver.perform(effects, self._driver.loop.time())
+        self._perform((Send(holder, KeyRequest(*ref)) for ref in refs), self._driver.loop.time())
+        self._wake()
 
     def _missing_keys(self, bundle: Bundle) -> Iterator[tuple[KeyRef, str]]:
         policy = self._admission.policy
@@ -301,7 +306,8 @@ class KeyClient:
 
     def link_up(self, peer: NodeId, now: float) -> None:
         """Ask a new peer for the missing keys that it may hold."""
-        self._driver.perform(self._fetcher.link_up(peer), now)
+        self._perform(self._fetcher.link_up(peer), now)
+        self._wake()
 
     def retry(self, member: NodeId | None = None) -> None:
         """Ask again for the keys that a returning member may hold, or for all missing keys."""
@@ -310,7 +316,7 @@ class KeyClient:
 
     def advance(self, now: float) -> None:
         """Send the requests that are due, and release the bundles that have waited too long."""
-        self._driver.perform(self._fetcher.advance(now), now)
+        self._perform(self._fetcher.advance(now), now)
         self._release(self.waiting.expire(now))
 
     def stop_waiting(self) -> None:
@@ -329,7 +335,7 @@ class KeyClient:
         self.waiting.expire(inf)
 
     def _release(self, bundles: Iterable[WaitingBundle]) -> None:
-        self.deadline = min(self._fetcher.deadline, self.waiting.deadline)
+        self.deadline = min(self._fetcher.deadline, self._pacer.deadline, self.waiting.deadline)
         for waiting in bundles:
             self._keyring.add_topics(waiting.bundle)
             self._retain_keys(waiting.bundle)
