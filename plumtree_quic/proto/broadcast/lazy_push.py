@@ -27,6 +27,7 @@ from random import Random
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.proto.broadcast.ihave_queue import IHaveQueue, IHavesByLink, PendingIHave
 from plumtree_quic.proto.broadcast.missing import StreamKey
+from plumtree_quic.rates import TokenBucket
 
 # Batch delays, as (min, max) fractions of the batch's interval. Both ends of a link get a bundle
 # within milliseconds of each other; with jitter, one end's IHAVE usually suppresses the other's.
@@ -49,6 +50,9 @@ MAX_TURNS = 16
 # The delay during an alert, as a fraction of `ihave_interval`. It lets the repairs that answer
 # one graft share a batch.
 ALERT_DELAY_FRACTION = 1 / 8
+# The (rate, burst) at which full batches are sent early. Beyond it, they grow until their timer
+# fires, which keeps a small `ihave_batch_size` within the quota of IHAVE frames.
+FULL_BATCHES_PER_S = (100.0, 1_000.0)
 
 
 def late_interval_s(config: PlumtreeConfig) -> float:
@@ -78,6 +82,7 @@ class Announcer:
         self._urgent_interval_s = config.ihave_interval
         self._late_interval_s = late_interval_s(config)
         self._batch_size = config.ihave_batch_size
+        self._full_batches = TokenBucket(*FULL_BATCHES_PER_S)
         self._queue = queue
         self._rotating_links = 0
         self._is_mesh = False
@@ -120,7 +125,7 @@ class Announcer:
         is_pushed: bool = False,
         is_announced: bool = False,
     ) -> bool:
-        """Queue an IHAVE for `links`, and return whether the urgent batch is full.
+        """Queue an IHAVE for `links`, and return whether to send the full urgent batch now.
 
         Args:
             pending: the IHAVEs already queued for `key`, which identifies a publisher and epoch.
@@ -145,7 +150,7 @@ class Announcer:
             return False
         self._schedule_urgent(urgent_links, now)
         self._urgent_entry_count += is_new
-        return self._urgent_entry_count >= self._batch_size
+        return self._urgent_entry_count >= self._batch_size and self._full_batches.take(now)
 
     def _update_deadline(self) -> None:
         self.deadline = min(self._urgent_at, self._turn_at, self._late_at)

@@ -7,12 +7,18 @@ gossip lane for normal messages, and the bulk lane for chunks of large ones.
 from collections.abc import Sequence
 from math import inf
 
+import attrs
+
 from plumtree_quic import structs
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.proto.broadcast.missing import StreamKey
 from plumtree_quic.rates import TokenBucket
+
+# A BUSY reply takes a frame for each stream in the graft. This (rate, burst) is half of the peer's
+# quota (driver/auth/quota.py). Beyond it, grafts get no reply and are retried after their timeout.
+BUSY_REPLIES_PER_S = (2_000.0, 8_000.0)
 
 
 @structs.define(eq=False)
@@ -24,6 +30,7 @@ class TreeLink:
         last_active_at: time of the last sign of life from the peer.
         checked_at: when this node last sent a frame just to see whether it is acknowledged.
         graft_bucket: rate limit for the peer's grafts.
+        busy_bucket: rate limit for the BUSY replies to its other grafts.
         latency_s: one-way frame latency, including retransmissions.
         silent_after_s: how long an acknowledgment from the peer may take.
         eager_origin_count: number of origins for which the link is eager.
@@ -48,6 +55,7 @@ class TreeLink:
     last_active_at: float
     graft_bucket: TokenBucket
     up_at: float
+    busy_bucket: TokenBucket = attrs.field(factory=lambda: TokenBucket(*BUSY_REPLIES_PER_S))
     rtt_s: float = 0.0
     latency_s: float = 0.0
     silent_after_s: float = inf
