@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import weakref
 from collections import Counter, deque
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 
 from plumtree_quic import structs
@@ -20,12 +20,16 @@ from plumtree_quic.config.patterns import (
     count_segments,
 )
 from plumtree_quic.errors import ConfigError
+from plumtree_quic.ids import MemberKey
+from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.node.pubsub.catchup import CatchUp
+from plumtree_quic.node.pubsub.runs import Run
 from plumtree_quic.node.pubsub.subscription import (
     AnySubscription,
     OrderedSubscription,
     Subscription,
     count_reordered,
+    is_next,
 )
 from plumtree_quic.observe.application import SubscriberStats
 from plumtree_quic.store.names import split_key
@@ -45,6 +49,19 @@ class _Entry:
     uid: int | None
     is_client: bool
     catch_up: CatchUp | None = None
+
+
+def _live(entries: Iterable[_Entry], is_own: bool) -> list[AnySubscription]:
+    subscriptions = []
+    for entry in entries:
+        subscription = entry.subscription_ref() if entry.catch_up is None else None
+        if subscription is not None and (subscription.own or not is_own):
+            subscriptions.append(subscription)
+    return subscriptions
+
+
+def _ordered(subscriptions: Iterable[AnySubscription]) -> list[OrderedSubscription]:
+    return [each for each in subscriptions if isinstance(each, OrderedSubscription)]
 
 
 def describe_topics(topic: str | tuple[str, ...] | None) -> str:
@@ -70,10 +87,10 @@ class SubscriptionRegistry:
         self._loop = loop
         # Keyed by id(), because the weak reference may be cleared before the entry is removed.
         self._entries: dict[int, _Entry] = {}
-        # Searched for every bundle. Ordered subscriptions are kept apart,
-        # because they must see every sequence number, whatever the topic.
         self._by_topic: PatternTree[_Entry] = PatternTree()
+        # These must learn of every sequence number, whatever the topic. See runs.py.
         self._ordered: dict[_Entry, None] = {}
+        self._runs: dict[MemberKey, Run] = {}
         # The number of dot-separated pattern segments in use, by uid (None for the node's owner).
         self._segments_by_uid: Counter[int | None] = Counter()
         # The patterns of all subscriptions since startup, except those of queue groups.
@@ -113,10 +130,10 @@ class SubscriptionRegistry:
         entry = _Entry(weakref.ref(subscription), waiters, uid, is_client)
         self._entries[id(subscription)] = entry
         if isinstance(subscription, OrderedSubscription):
+            self.end_runs()
             self._ordered[entry] = None
-        else:
-            for pattern in subscription.patterns:
-                self._by_topic.add(pattern, entry)
+        for pattern in subscription.patterns:
+            self._by_topic.add(pattern, entry)
 
     def remember(self, patterns: Sequence[str]) -> None:
         """Record patterns for `has_subscribed`. If there are too many, all topics count."""
@@ -145,13 +162,12 @@ class SubscriptionRegistry:
             self._segments_by_uid[entry.uid] -= count_segments(subscription.patterns)
             self._dropped += subscription.dropped
             self._overflows += subscription.overflowed
+            for pattern in subscription.patterns:
+                self._by_topic.remove(pattern, entry)
         if isinstance(subscription, OrderedSubscription):
             self._gaps += subscription.gaps
             self._late += subscription.late
             del self._ordered[entry]
-        elif isinstance(subscription, AnySubscription):
-            for pattern in subscription.patterns:
-                self._by_topic.remove(pattern, entry)
         catch_up = entry.catch_up
         if catch_up is not None:
             self.catch_ups = [other for other in self.catch_ups if other is not catch_up]
@@ -183,17 +199,56 @@ class SubscriptionRegistry:
     def match_live(self, topics: Sequence[str], is_own: bool) -> list[AnySubscription]:
         """Return the live (not store-backed) subscriptions that receive a bundle with `topics`.
 
-        If this node published the bundle, only subscriptions with own=True receive it.
+        These include every ordered subscription, whatever its topics. If this node published the
+        bundle, only subscriptions with own=True receive it.
         """
-        entries = self._by_topic.find(topics[0])
-        if len(topics) > 1:
-            entries = tuple(dict.fromkeys(chain.from_iterable(map(self._by_topic.find, topics))))
-        subscriptions = []
-        for entry in (*entries, *self._ordered):
-            subscription = entry.subscription_ref() if entry.catch_up is None else None
-            if subscription is not None and (subscription.own or not is_own):
-                subscriptions.append(subscription)
+        self.end_runs()
+        return _live(self._find(topics) | self._ordered, is_own)
+
+    def route(self, bundle: Bundle, is_own: bool, now: float) -> list[AnySubscription]:
+        """Like `match_live`, but omit the ordered subscriptions that can skip the bundle later.
+
+        The caller must deliver the bundle to the others at once, or else call `end_runs`.
+        """
+        entries = self._find(bundle.topics)
+        if not self._ordered:
+            return _live(entries, is_own)
+        run = self._runs.get(bundle.origin)
+        if run is None or not run.is_continued_by(bundle):
+            self._end_run(bundle.origin)
+            if not all(is_next(each, bundle) for each in _ordered(_live(self._ordered, is_own))):
+                return _live(entries | self._ordered, is_own)
+            run = self._runs[bundle.origin] = Run(bundle, is_own=is_own)
+        subscriptions = _live(entries, is_own)
+        run.extend(bundle, _ordered(subscriptions), now)
         return subscriptions
+
+    def _find(self, topics: Sequence[str]) -> dict[_Entry, None]:
+        return dict.fromkeys(chain.from_iterable(map(self._by_topic.find, topics)))
+
+    def skip_other_topics(self, subscription: OrderedSubscription) -> None:
+        """Tell a subscription of the bundles that `route` has kept from it."""
+        entry = self._entries.get(id(subscription))
+        if entry is not None and entry.catch_up is None:
+            for run in self._runs.values():
+                if subscription.own or not run.is_own:
+                    run.update(subscription)
+
+    def end_runs(self) -> None:
+        """Tell all subscriptions of the bundles that `route` has kept from them."""
+        for origin in list(self._runs):
+            self._end_run(origin)
+
+    def _end_run(self, origin: MemberKey) -> None:
+        if (run := self._runs.pop(origin, None)) is not None:
+            for subscription in _ordered(_live(self._ordered, run.is_own)):
+                run.update(subscription)
+
+    def remove_origin(self, origin: MemberKey) -> None:
+        """Make the ordered subscriptions forget a departed publisher."""
+        self._end_run(origin)
+        for subscription in self.ordered():
+            subscription.remove_origin(origin)
 
     def signal_gap(self, topic: str | None = None) -> None:
         """Signal a gap to the subscriptions with an `on_gap` callback: all, or those to `topic`."""
