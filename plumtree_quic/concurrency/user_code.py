@@ -40,6 +40,7 @@ class UserCall:
     """Identifies one call of a user function."""
 
     task_id = 0  # id() of the awaiting task; storing the task itself would create a cycle
+    made_by: weakref.ref[Any] | None = None  # the task that has called a subscriber, in any thread
     deferred_cancels = 0  # how often the task was canceled while this step waited for its turn
 
 
@@ -49,10 +50,13 @@ blocked_call: ContextVar[UserCall | None] = ContextVar("blocked_call", default=N
 """The user call, if any, whose thread is blocked waiting for the current task to finish."""
 
 
-def isolate(context: Context) -> Context:
+def isolate(context: Context, made_by: object = None) -> Context:
     """Return a copy of `context` with a new `UserCall` as its `current_call`."""
+    user_call = UserCall()
+    if made_by is not None:
+        user_call.made_by = weakref.ref(made_by)
     context = context.copy()
-    context.run(current_call.set, UserCall())
+    context.run(current_call.set, user_call)
     return context
 
 

@@ -7,20 +7,19 @@ class Waiters:
     """Lets coroutines wait for a state change, after which each rechecks its own condition."""
 
     def __init__(self) -> None:
-        self.futures: list[asyncio.Future[None]] = []
+        self.futures: dict[asyncio.Future[None], None] = {}
 
     async def wait(self, timeout_s: float | None = None) -> None:
         """Wait for the next `wake`, or until `timeout_s` expires."""
         future = asyncio.get_running_loop().create_future()
-        self.futures.append(future)
+        self.futures[future] = None
         try:
             if timeout_s is None:
                 await future
             else:
                 await asyncio.wait([future], timeout=timeout_s)
         finally:
-            if future in self.futures:
-                self.futures.remove(future)
+            self.futures.pop(future, None)
 
     def wake(self) -> None:
         """Wake all waiters."""

@@ -45,7 +45,7 @@ class _Reader:
     """Whoever reads a subscription. It must not keep the subscription from being collected.
 
     Attributes:
-        taken, calls: a subscriber's batch, and its calls in progress.
+        taken, has_call: a subscriber's batch, and whether a call is one of its own.
         lock: keeps the node's own broadcasts in order while they wait.
         has_stalled: whether it hung during such a wait, perhaps because it depends on the caller
             through a queue. Those broadcasts then wait no more until the backlog is short.
@@ -56,7 +56,7 @@ class _Reader:
     topics: PatternTree[bool]
     own: bool
     taken: deque[Any] = attrs.field(factory=deque)
-    calls: Callable[[], Collection[UserCall | None]] = tuple
+    has_call: Callable[[UserCall], bool] = lambda _: False
     lock: asyncio.Lock = attrs.field(factory=asyncio.Lock)
     has_stalled: bool = False
 
@@ -69,20 +69,20 @@ class _Reader:
     def is_caller(self, caller: _Caller, buffer: MessageBuffer[Any]) -> bool:
         """Whether `caller` is this reader's code, so that waiting for it would deadlock."""
         task, call = caller
-        return is_read_by(task, buffer) or (call is not None and call in self.calls())
+        return is_read_by(task, buffer) or (call is not None and self.has_call(call))
 
 
 def describe_reader(
     subscription: AnySubscription,
     label: str,
     taken: deque[Any],
-    calls: Callable[[], Collection[UserCall | None]],
+    has_call: Callable[[UserCall], bool],
 ) -> None:
     """Record that a subscriber function reads `subscription`. See `_Reader` for the arguments."""
     if isinstance(reader := subscription._buffer.watcher, _Reader):
         reader.label = f"subscriber {label}"
         reader.taken = taken
-        reader.calls = calls
+        reader.has_call = has_call
 
 
 class SubscriberBackpressure:

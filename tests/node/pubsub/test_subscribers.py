@@ -11,6 +11,7 @@ from plumtree_quic import ConfigError, Gap, MemoryStore, Message, NodeClosed, No
 from plumtree_quic.api.message import AlreadyDone
 from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.api.work import WorkOptions
+from plumtree_quic.concurrency.user_code import current_call
 from plumtree_quic.concurrency.yielding import YIELD_INTERVAL_S
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node.callbacks import Callbacks
@@ -28,6 +29,7 @@ from plumtree_quic.proto.effects import (
 )
 from tests.rigs import inside
 from tests.rigs.nodes import cluster, joined, node
+from tests.rigs.private import virtual
 from tests.rigs.waiting import WAIT_S, until
 
 A, B = NodeId("spiffe://test/node/a"), NodeId("spiffe://test/node/b")
@@ -480,3 +482,28 @@ async def test_wrapped_async_callback_gets_an_awaitable_ack(pki):
         await a.broadcast(b"", "orders")
         await until(lambda: waits)
         assert not isinstance(waits[0], AlreadyDone)
+
+
+@pytest.mark.parametrize("concurrency", [1, 20])
+@virtual
+async def test_subscriber_recognizes_its_calls_without_listing_them(concurrency, monkeypatch):
+    calls, gate = [], asyncio.Event()
+
+    async def hold(message):
+        calls.append(current_call.get())
+        await gate.wait()
+
+    async with testing.cluster(2) as (web, worker):
+        worker.subscriber("orders", hold, concurrency=concurrency)
+        worker.subscriber("refunds", hold)
+        await web.broadcast_many([b""] * concurrency, "orders")
+        await asyncio.sleep(1)
+        own, other = worker._lifecycle.subscribers._subscribers[-2:]
+        with monkeypatch.context() as patch:
+            patch.delattr(type(own), "calls")
+            reader = own.subscription._buffer.watcher
+            assert [reader.has_call(each) for each in calls] == [True] * concurrency
+            assert not any(map(other.has_call, calls))
+        gate.set()
+        await asyncio.sleep(1)
+        assert not any(map(own.has_call, calls))
