@@ -9,7 +9,7 @@ from plumtree_quic import PlumtreeConfig
 from plumtree_quic.node.groups.held import MAX_HOLD_S
 from plumtree_quic.testing import cluster
 from tests.rigs.copies import Vault
-from tests.rigs.durable import KEYS, logged
+from tests.rigs.durable import KEYS, kept, logged
 from tests.rigs.private import virtual
 
 pytestmark = pytest.mark.slow
@@ -177,3 +177,27 @@ async def test_worker_without_named_keepers_holds_nothing():
         await vault.add(1, keepers=None)
         await asyncio.sleep(10)
         assert vault.missing == []
+
+
+@virtual
+async def test_worker_waits_for_the_publishers_results_although_all_named_keepers_have_called():
+    async with cluster(0) as net:
+        vault = await Vault(net, key=None, order="unordered").open_all()
+        await vault.add(1)
+        await vault.confirm(1, copies=3)
+        await asyncio.sleep(5)
+        await vault.stop()
+        await vault.confirm(10, copies=3)
+        await asyncio.gather(*(vault.keepers.pop(name).shutdown() for name in "abc"))
+        await vault.add(1)
+        await asyncio.sleep(10)
+        await vault.stop()
+        for name in "abc":
+            await vault.keeper(name)
+        await asyncio.sleep(10)
+        # Only the publisher knows that these jobs are done.
+        assert [kept(each).pending for each in vault.keepers.values()] == [10, 10, 10]
+        net.delay(0.5, vault.web)
+        await vault.add(1)
+        await asyncio.sleep(10)
+        assert (vault.missing, vault.repeats) == ([], 0)
