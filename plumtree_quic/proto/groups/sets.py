@@ -20,8 +20,12 @@ class SeqSets(defaultdict[_K, Intervals]):
 
     def add(self, key: _K, ranges: Iterable[Range]) -> None:
         """Add ranges to one set."""
+        seqs = None
         for first, last in ranges:
-            self[key].add(first, last)
+            if seqs is None:
+                seqs = self[key]  # no ranges must not create an empty set
+            if not seqs.covers(first, last):
+                seqs.add(first, last)
 
     def clone(self) -> "SeqSets[_K]":
         """Return a deep copy."""
