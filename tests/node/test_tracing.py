@@ -69,6 +69,17 @@ async def test_unsampled_trace_is_propagated_without_spans(pki, traced):
     assert traced.spans() == []
 
 
+async def test_only_the_messages_of_a_burst_that_are_in_a_span_are_traced(pki, traced):
+    async with cluster(pki, "ab", tracer=traced.tracer) as (a, b):
+        subscription = b.subscribe()
+        await a.broadcast(b"before")
+        with traced.tracer.start_as_current_span("order"):
+            await a.broadcast(b"inside")
+        await a.broadcast(b"after")
+        messages = await collect(subscription, 3)
+    assert [each.payload for each in messages if each.trace] == [b"inside"]
+
+
 async def test_sampler_decision_to_drop_is_respected_by_every_node(pki, traced):
     off = Traced(sampler=ALWAYS_OFF)
     async with (

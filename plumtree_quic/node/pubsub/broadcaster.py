@@ -108,7 +108,7 @@ class Broadcaster:
             or topic not in self._allowed_topics
             or len(payload) > self._max_message_bytes
             or state.store is not None
-            or self._spans is not None
+            or (self._spans is not None and self._spans.current())
             or self.join_buffer is not None
             or self.after_send is not None
             or self.reject_reason
