@@ -388,15 +388,15 @@ def is_damage(error: OSError) -> bool:
     return error.errno in (None, errno.EISDIR, errno.ELOOP)
 
 
-def write_atomically(path: Path, content: bytes) -> None:
-    """Atomically replace `path` with `content`, with mode 0600. Raises OSError."""
+def write_atomically(path: Path, *content: bytes) -> None:
+    """Atomically replace `path` with the parts of `content`, with mode 0600. Raises OSError."""
     temp_path = path.with_name(path.name + ".new")
     # The file may be left over from a crash, or be a symlink planted to redirect the write.
     temp_path.unlink(missing_ok=True)
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
     try:
         with open(os.open(temp_path, flags, 0o600), "wb") as file:
-            file.write(content)
+            file.writelines(content)
             file.flush()
             system.sync(file.fileno())
         temp_path.replace(path)

@@ -3,7 +3,7 @@
 import attrs
 
 from plumtree_quic.messages.maps import UNKNOWN, Attribution, Attributions, MapEntry
-from plumtree_quic.wire.maps import References, pack_attributed
+from plumtree_quic.wire.maps import PackedEntries, References, pack_attributed
 
 # Smaller blocks take longer to compare, and larger ones to encode again.
 MIN_BLOCK_ENTRIES = 64
@@ -30,19 +30,8 @@ class _Block:
     defined: References
     reference_count: int
 
-    @classmethod
-    def encode(cls, columns: _Columns, attributions: Attributions, known: References) -> "_Block":
-        """Encode a block, and add the attributions that it defines to `known`."""
-        keys, entries, _ = columns
-        used = dict.fromkeys(attributions.get(key, UNKNOWN) for key in keys)
-        inherited = {each: known[each] for each in used if each in known}
-        reference_count = len(known)
-        data = pack_attributed(zip(keys, entries, strict=True), attributions, references=known)
-        defined = {each: known[each] for each in used if each not in inherited}
-        return cls(columns, data, inherited, defined, reference_count)
-
     def is_valid_at(self, columns: _Columns, start: int, known: References) -> bool:
-        """Whether `encode` would produce the same data for the entries from `start` on."""
+        """Whether `data` is the correct encoding of the entries from `start` on."""
         if self.columns != _slice(columns, start, start + len(self.columns[0])):
             return False
         if self.defined and len(known) != self.reference_count:
@@ -56,13 +45,14 @@ def _slice(columns: _Columns, start: int, end: int) -> _Columns:
 
 
 class MapEncoder:
-    """Returns the same bytes as `pack_attributed`, but faster if few entries have changed."""
+    """Produces the same bytes as `pack_attributed`, but faster if few entries have changed."""
 
     def __init__(self) -> None:
         self._blocks: dict[str, _Block] = {}  # by first key
+        self._cache: PackedEntries = {}
 
-    def pack(self, entries: dict[str, MapEntry], attributions: Attributions) -> bytes:
-        """Return the attributed entries."""
+    def pack(self, entries: dict[str, MapEntry], attributions: Attributions) -> list[bytes]:
+        """Return the attributed entries in parts, because joining them would copy the map."""
         keys = list(entries)
         columns = (keys, list(entries.values()), list(map(attributions.get, keys)))
         known = {UNKNOWN: b""}
@@ -75,7 +65,7 @@ class MapEncoder:
                 known |= block.defined
             else:
                 changed = _slice(columns, start, self._block_end(keys, start))
-                block = _Block.encode(changed, attributions, known)
+                block = self._encode(changed, attributions, known)
             count = len(block.columns[0])
             # New entries are appended, so the last block is not kept until it is large enough.
             if count >= MIN_BLOCK_ENTRIES:
@@ -83,7 +73,23 @@ class MapEncoder:
             parts.append(block.data)
             start += count
         self._blocks = blocks
-        return b"".join(parts)
+        # Dropping the keys of removed tombstones takes a full pass, so let some accumulate.
+        if len(self._cache) > 1.1 * len(keys):
+            self._cache = {key: self._cache[key] for key in keys}
+        return parts
+
+    def _encode(self, columns: _Columns, attributions: Attributions, known: References) -> _Block:
+        """Encode a block, and add the attributions that it defines to `known`."""
+        keys, entries, block_attributions = columns
+        # Equal attributions are usually one object, and hashing one is slow.
+        distinct = dict(zip(map(id, block_attributions), block_attributions, strict=True))
+        used = [each for each in distinct.values() if each is not None]
+        inherited = {each: known[each] for each in used if each in known}
+        reference_count = len(known)
+        items = zip(keys, entries, strict=True)
+        data = pack_attributed(items, attributions, references=known, cache=self._cache)
+        defined = {each: known[each] for each in used if each not in inherited}
+        return _Block(columns, data, inherited, defined, reference_count)
 
     def _block_end(self, keys: list[str], start: int) -> int:
         """End a new block where an old one starts, if possible, so that the old one is reused."""

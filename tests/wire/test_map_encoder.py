@@ -30,14 +30,15 @@ def test_every_kind_of_change_is_encoded(monkeypatch, block_size):
             state.write({key: rng.choice([None, b"", rng.randbytes(70)])}, now, rng.choice(AUTHORS))
         if rng.random() < 0.3:
             continue  # several changes at once
-        body = encoder.pack(state.entries, state.attributions)
+        body = b"".join(encoder.pack(state.entries, state.attributions))
         assert body == maps.pack_attributed(state.entries.items(), state.attributions)
         known = {key: each for key, each in state.attributions.items() if each != UNKNOWN}
         assert maps.read_attributed(body) == (list(state.entries.items()), known)
         assert encoder._blocks.keys() <= state.entries.keys()
+        assert len(encoder._cache) <= 1.1 * len(state.entries)
 
 
-async def test_saving_encodes_only_the_blocks_around_a_change(monkeypatch, tmp_path):
+async def test_saving_encodes_only_the_changed_entry_and_reuses_other_blocks(monkeypatch, tmp_path):
     state = MapState()
     file = MapFile(tmp_path / "flags.map", state)
     state.write({str(number): b"old" for number in range(1_000)}, 1_000)
@@ -45,12 +46,21 @@ async def test_saving_encodes_only_the_blocks_around_a_change(monkeypatch, tmp_p
     encoded = []
     pack = maps.pack_items
     monkeypatch.setattr(maps, "pack_items", lambda items: encoded.extend(items) or pack(items))
+    visited = []
+
+    def pack_block(items, *arguments, **options):
+        items = list(items)
+        visited.extend(items)
+        return maps.pack_attributed(items, *arguments, **options)
+
+    monkeypatch.setattr(map_encoder, "pack_attributed", pack_block)
     for number in range(0, 1_000, 97):
         encoded.clear()
-        (changed,) = state.write({str(number): b"new"}, 2_000)
+        visited.clear()
+        changed = state.write({str(number): b"new"}, 2_000)
         await file.save()
-        assert changed in encoded
-        assert len(encoded) <= 4 * map_encoder.MIN_BLOCK_ENTRIES
+        assert encoded == changed
+        assert len(visited) <= 4 * map_encoder.MIN_BLOCK_ENTRIES
     loaded = MapState()
     assert MapFile(tmp_path / "flags.map", loaded).load()
     assert loaded.entries == state.entries

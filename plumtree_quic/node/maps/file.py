@@ -33,8 +33,11 @@ READ_RETRY_S = 1.0
 _FORMAT = b"plumtree-quic map 1"
 
 
-def _header(body: bytes) -> bytes:
-    return b"%b %b" % (_FORMAT, hashlib.sha256(body).hexdigest().encode())
+def _header(*body: bytes) -> bytes:
+    digest = hashlib.sha256()
+    for part in body:
+        digest.update(part)
+    return b"%b %b" % (_FORMAT, digest.hexdigest().encode())
 
 
 def _read(path: Path) -> tuple[MapItems, Attributions] | None:
@@ -79,7 +82,7 @@ class _TableFile:
             self.path.unlink(missing_ok=True)
             return
         body = self._encoder.pack(entries, attributions)
-        write_atomically(self.path, b"%b\n%b" % (_header(body), body))
+        write_atomically(self.path, _header(*body) + b"\n", *body)
 
 
 def _write_all(writers: dict[Path, Callable[[], None]]) -> str | None:
