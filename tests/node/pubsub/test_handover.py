@@ -315,6 +315,26 @@ async def test_iterator_resumes_at_its_first_unread_message(storage, cancel_at, 
         assert not shop.alarms
 
 
+@storages
+@virtual
+async def test_blocking_iterator_resumes_within_what_it_has_read_ahead(storage):
+    async with cluster(2, config=CONFIG) as net:
+        shop = Shop(net, storage)
+        await shop.start()
+        orders = await asyncio.to_thread(shop.node.blocking.subscribe, "orders")
+        await asyncio.sleep(5)
+        await net[0].broadcast_many(ORDERS, "orders")
+        await asyncio.sleep(2)
+        for _ in range(10):
+            shop.indexed.append((await asyncio.to_thread(orders.get)).payload)
+        await shop.stop()
+        await shop.start()
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(read(shop, shop.node), 60)
+        assert shop.indexed == ORDERS
+        assert not shop.alarms
+
+
 @virtual
 async def test_periodic_script_that_times_out_reads_no_old_message_and_raises_no_alarm():
     async def run():
