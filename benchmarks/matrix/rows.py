@@ -57,6 +57,7 @@ MAP_KEYS = 10_000  # a map holds 4 MiB, so 100,000 keys do not fit
 AIOQUIC = {"ENGINE": "aioquic"}
 STORED = store("normal")
 MANUAL = {"ack": "manual", "name": "reader"}
+NOWAIT: dict[str, Any] = {"feature": "nowait", "style": "iterator", "window": 100}
 GROUP = {"group": "g", "concurrency": 10, "durable": False}
 DURABLE = GROUP | {"durable": True}
 KEPT = {"feature": "kept", "options": DURABLE | {"keepers": "/node/keeper"}}
@@ -144,6 +145,10 @@ ROWS = {
     ),
     "sub/ack-client": broadcast(
         "nats/stream", settings=STORED, options=MANUAL, window=100, worker="client", style="def"
+    ),
+    "sub/ack-nowait": broadcast("nats/stream", settings=STORED, options=MANUAL, **NOWAIT),
+    "sub/ack-nowait-client": broadcast(
+        "nats/stream", settings=STORED, options=MANUAL, worker="client", **NOWAIT
     ),
     "sub/ack-fsync": broadcast(
         "pub/store-fsync", settings=store("full"), options=MANUAL, window=100

@@ -19,7 +19,7 @@ GROUP_FORMATION_S = 1.5  # until the replicas know each other
 async def subscriber(run: Run) -> None:
     row = run.row
     node = await start(run, "worker", row.worker)
-    is_manual = row.options.get("ack") == "manual"
+    is_manual = row.options.get("ack") == "manual" and row.feature != "nowait"
     topic = TypedTopic("t.0", KINDS[row.feature]) if row.feature in KINDS else "t.*"
 
     async def acknowledge(message: Any) -> None:
@@ -29,6 +29,8 @@ async def subscriber(run: Run) -> None:
     def handle_blocking(message: Any) -> None:
         if is_manual:
             message.ack()
+        elif row.feature == "nowait":
+            message.ack_nowait()
         run.arrived()
 
     if row.feature == "subscriptions":
@@ -47,6 +49,8 @@ async def subscriber(run: Run) -> None:
             async for message in messages:
                 if is_manual:
                     await message.ack()
+                elif row.feature == "nowait":
+                    message.ack_nowait()
                 run.arrived()
     else:
         with node.subscribe(topic, **row.options) as messages:
