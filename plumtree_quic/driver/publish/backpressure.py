@@ -18,6 +18,7 @@ import attrs
 
 from plumtree_quic import structs
 from plumtree_quic.driver.counters import Counters
+from plumtree_quic.driver.flood_queue import BUNDLE_LANES
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.net.interface import EndpointProtocol, LinkProtocol
@@ -89,6 +90,8 @@ class Backpressure:
     _stalls_at: dict[NodeId, float] = attrs.field(factory=dict)
     # The lanes that exceeded their quota, and when each pause ends.
     _paused_until: dict[_PeerLane, float] = attrs.field(factory=dict)
+    # The peers whose bundles wait in the `FloodQueue`.
+    _queued_peers: set[NodeId] = attrs.field(factory=set)
     _traffic: dict[Lane, _Traffic] = attrs.field(
         factory=lambda: {lane: _Traffic() for lane in _PUSH_LANES}
     )
@@ -187,6 +190,12 @@ class Backpressure:
             self.next_check_at = min(self.next_check_at, until)
             self._apply_to(peer)
 
+    def set_queued(self, peer: NodeId, is_queued: bool) -> None:
+        """Withhold credit for bundles from `peer` while its earlier ones are queued."""
+        if is_queued != (peer in self._queued_peers):
+            self._queued_peers ^= {peer}
+            self._apply_to(peer)
+
     def link_down(self, peer: NodeId) -> None:
         """Release everything that the link to `peer` was blocking."""
         for lane in _PUSH_LANES:
@@ -236,9 +245,10 @@ class Backpressure:
 
     def apply(self, link: LinkProtocol) -> None:
         """Withhold or grant credit on each lane of `link` according to the current state."""
-        for lane in (*_PUSH_LANES, Lane.SYNC):
+        is_behind = self.is_store_backlogged or link.peer in self._queued_peers
+        for lane in BUNDLE_LANES:
             is_held = (link.peer, lane) in self._withheld or (link.peer, lane) in self._paused_until
-            link.withhold_credit(lane, self.is_store_backlogged or is_held)
+            link.withhold_credit(lane, is_behind or is_held)
         link.withhold_credit(Lane.DIRECT, (link.peer, Lane.DIRECT) in self._paused_until)
 
     def _unblock(self, peer_lane: _PeerLane) -> None:

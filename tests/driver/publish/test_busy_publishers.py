@@ -3,15 +3,21 @@
 import asyncio
 import contextlib
 import time
+from collections import Counter
 
 import pytest
 
 from plumtree_quic import PlumtreeConfig
 from plumtree_quic.driver.auth import quota
+from plumtree_quic.driver.flood_queue import FRAMES_PER_TURN
 from plumtree_quic.driver.publish import batch
+from plumtree_quic.messages.broadcast import Gossip
 from plumtree_quic.testing import cluster
-from tests.rigs.private import virtual
+from tests.rigs import inside
+from tests.rigs.nodes import cluster as real_cluster
+from tests.rigs.private import filter_frames, virtual
 from tests.rigs.topology import connected_by
+from tests.rigs.waiting import WAIT_S, until
 
 SCALE = 20
 SECONDS = 20  # long enough to use up every burst, and for a disconnection to follow
@@ -133,6 +139,43 @@ async def test_flood_of_valid_bundles_is_slowed_and_delays_nobody_else(is_relaye
     assert max(delays[20:]) < 0.01
     rate, burst = quota.OWN_BUNDLES_PER_S
     assert checked < 1.2 * (burst + rate * SECONDS)
+
+
+@pytest.mark.parametrize("closes_link", [False, True], ids=["link-stays", "link-closes"])
+async def test_flood_is_verified_a_few_bundles_per_turn_and_none_is_lost(closes_link, pki):
+    async with real_cluster(pki, "ab") as (flooder, reader):
+        await (await flooder.broadcast(b"first")).covered(timeout=WAIT_S)
+        driver = inside.driver(reader)
+        inside.accounts(reader).quota(flooder.id)._own_bundles.rate = 0.001
+        per_turn = Counter()
+        received = []
+
+        def record(_peer, frame):
+            if type(frame) is Gossip:
+                per_turn[driver.counters.turns] += 1
+                received.append(frame.bundle.first)
+            return True
+
+        filter_frames(reader, record)
+        link = inside.link(flooder, reader.id)
+        for _ in range(400):
+            inside.publisher(flooder).accept("", [b"x"])
+            inside.publisher(flooder).flush()
+        if closes_link:
+            while not driver.flood_queue.has_frames:
+                await asyncio.sleep(0)
+            queued = [each.message.bundle.first for each in driver.flood_queue.by_peer[flooder.id]]
+            inside.link(reader, flooder.id).close(0x10, "test", inside.now(reader))
+            await until(lambda: reader.stats()["links_down"])
+            assert set(queued) <= set(received)
+        await until(lambda: reader.stats()["messages_delivered"] == 401)
+        assert not driver.flood_queue.has_frames
+        if not closes_link:
+            assert received == sorted(received)
+            assert max(per_turn.values()) <= FRAMES_PER_TURN + 1
+            # Its credit is back.
+            await (await flooder.broadcast_many([bytes(60_000)] * 10)).covered(timeout=WAIT_S)
+            assert link is inside.link(flooder, reader.id)
 
 
 async def echo(request):
