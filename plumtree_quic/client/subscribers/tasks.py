@@ -20,8 +20,7 @@ from plumtree_quic.client.transport.connection import Connection
 from plumtree_quic.concurrency.loop_thread import running_loop, wait_for
 from plumtree_quic.concurrency.stepping import Stepper
 from plumtree_quic.concurrency.tasks import spawn
-from plumtree_quic.concurrency.user_code import CallOutcome, InterruptedBySignal
-from plumtree_quic.concurrency.yielding import Yielder
+from plumtree_quic.concurrency.user_code import CallOutcome, InterruptedBySignal, discard
 from plumtree_quic.errors import PlumtreeError
 
 logger = logging.getLogger("plumtree_quic")
@@ -51,7 +50,6 @@ class SubscriberTask(SubscriberRunner):
         self._base_context = subscriber.context.copy()
         self._base_context.run(_current_subscriber.set, self)
         self._is_dispatching = False
-        self._yielder = Yielder()
         self._queue = subscriber.new_queue()
         self._report_source = ReportSource(
             self.label, self._failures.losses, self._describe_stuck, self._on_close
@@ -136,7 +134,6 @@ class SubscriberTask(SubscriberRunner):
                     self.thread.shutdown()
 
     async def _step(self) -> None:
-        await self._yielder.yield_if_due()
         queue = self._queue
         batch = self.batch
         while not (batch or queue.pending or self.gap_pending.is_set()):
@@ -170,11 +167,10 @@ class SubscriberTask(SubscriberRunner):
         async def run() -> None:
             outcomes.append(await Stepper(result, context, self._on_blocked, self._budget))
 
-        # Started eagerly, a call that never suspends costs no iteration of the event loop.
-        child = asyncio.Task(run(), loop=task.get_loop(), eager_start=True)
+        child = spawn(run())
+        child.add_done_callback(lambda _: discard(result))  # in case it never started
         try:
-            if not child.done():
-                await asyncio.wait([child])
+            await asyncio.wait([child])
             return (None, asyncio.CancelledError()) if child.cancelled() else outcomes[0]
         except asyncio.CancelledError:
             if not (outcomes and isinstance(outcomes[0][1], InterruptedBySignal)):

@@ -2,14 +2,12 @@
 
 import asyncio
 import threading
-from types import SimpleNamespace
 
 import pytest
 
 from plumtree_quic import AsyncClient, Client, ConfigError, MemoryStore
 from plumtree_quic.client.subscribers.subscriber import Subscriber
 from plumtree_quic.client.transport import workers
-from plumtree_quic.concurrency import yielding
 from tests.rigs.clients import run, serving
 from tests.rigs.waiting import WAIT_S, until
 
@@ -233,29 +231,18 @@ async def test_no_subscriber_is_called_while_close_waits_for_another(node, tmp_p
     assert "did not finish" not in caplog.text
 
 
-async def test_async_calls_share_loop_iterations_but_let_the_loop_run(node, tmp_path, monkeypatch):
-    iterations = []
-    calls = []
-
-    async def count_iterations():
-        while True:
-            iterations.append(None)
-            await asyncio.sleep(0)
-
-    # Each call takes a tenth of the time after which the subscriber must yield.
-    clock = SimpleNamespace(monotonic=lambda: len(calls) * yielding.YIELD_INTERVAL_S / 10)
-    monkeypatch.setattr(yielding, "time", clock)
+async def test_other_tasks_run_between_async_calls_that_never_suspend(node, tmp_path):
+    """Programs for 0.9.0 rely on this to feed a bounded queue without awaiting."""
+    queue = asyncio.Queue(10)
     async with AsyncClient(tmp_path) as client:
 
         @client.subscriber("a", own=True)
-        async def handle(_message):
-            calls.append(len(iterations))
+        async def forward(message):
+            queue.put_nowait(message)
 
-        counter = asyncio.create_task(count_iterations())
-        await client.broadcast_many([b""] * 500, "a")
-        await until(lambda: len(calls) == 500)
-        counter.cancel()
-    assert 10 < len(set(calls)) < 250
+        await client.broadcast_many([b""] * 300, "a")
+        async with asyncio.timeout(WAIT_S):
+            assert len({(await queue.get()).id for _ in range(300)}) == 300
 
 
 async def test_subscriber_that_closes_its_client_is_not_called_again(node, tmp_path):
