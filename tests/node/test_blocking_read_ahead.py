@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from plumtree_quic import LocalProtocolError, TimedOut
+from plumtree_quic import LocalProtocolError, MemoryStore, TimedOut
 from plumtree_quic.concurrency.fork import disown
 from plumtree_quic.node import blocking
 from plumtree_quic.node.pubsub.backlog import Backlog
@@ -150,3 +150,11 @@ def test_threads_get_each_message_once_and_in_order(node):
     numbers = [share.result() for share in shares]
     assert all(each == sorted(each) for each in numbers)
     assert sorted(number for each in numbers for number in each) == list(range(20_000))
+
+
+def test_emptied_read_ahead_is_refilled_from_the_store_at_once():
+    with cluster(0) as net, net.node("a", store=MemoryStore()) as node:
+        for first in range(0, 500, 50):
+            publish(node, range(first, first + 50))
+        with node.subscribe("n", own=True, since=0, buffer=100) as stored:
+            assert [int(stored.get(0).payload) for _ in range(500)] == list(range(500))

@@ -10,7 +10,7 @@ import pytest
 from plumtree_quic import PlumtreeConfig
 from plumtree_quic.driver.auth import quota
 from plumtree_quic.driver.flood_queue import FRAMES_PER_TURN
-from plumtree_quic.driver.publish import batch
+from plumtree_quic.driver.publish import bundle_rate
 from plumtree_quic.messages.broadcast import Gossip
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
@@ -26,11 +26,13 @@ PENALTIES = ("frames_throttled", "peers_demoted", "peers_cut", "links_down")
 
 @pytest.fixture(autouse=True)
 def lower_limits(monkeypatch):
+    monkeypatch.setattr(bundle_rate, "EXEMPT_S", SCALE * bundle_rate.EXEMPT_S)
     for module, name in (
         (quota, "OWN_BUNDLES_PER_S"),
         (quota, "ALL_BUNDLES_PER_S"),
         (quota, "SIGNATURES_PER_S"),
-        (batch, "BUNDLES_PER_S"),
+        (bundle_rate, "SHARED_BUNDLES_PER_S"),
+        (bundle_rate, "OWN_BUNDLES_PER_S"),
     ):
         monkeypatch.setattr(module, name, tuple(each / SCALE for each in getattr(module, name)))
 
@@ -94,6 +96,29 @@ async def test_publisher_below_its_share_is_not_delayed_by_a_busy_one():
         await asyncio.sleep(1)
     assert len(delays) == 10 * SECONDS
     assert max(delays[1:]) < 0.001
+
+
+@pytest.mark.parametrize(
+    ("count", "work_s"), [(3, SCALE / 1_000), (1, 0.0)], ids=["several", "one"]
+)
+@virtual
+async def test_publishers_that_wait_for_each_message_are_limited_only_by_their_own_quota(
+    count, work_s
+):
+    async def publish_in_turn(node):
+        async with node.subscribe(node.id.name, own=True) as messages:
+            for number in range(1_000):
+                if number == 700:
+                    started_at = time.monotonic()
+                await node.broadcast(b"", node.id.name)
+                await anext(messages)
+                await asyncio.sleep(work_s)
+        return SCALE * 300 / (time.monotonic() - started_at)
+
+    async with cluster(3) as net:
+        with unpenalized(net, also=["lanes_paused"]):
+            rates = await asyncio.gather(*map(publish_in_turn, net[:count]))
+    assert rates == pytest.approx([1_000 if work_s else 1_900] * count, rel=0.06)
 
 
 @pytest.mark.slow
