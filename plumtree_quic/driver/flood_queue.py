@@ -1,71 +1,85 @@
-"""Spreads the bundles of a flooding peer over many turns, so that other peers need not wait.
+"""Spreads a flood of bundles over many turns, so that other frames need not wait for it.
 
 A quota limits only the average rate. A whole flow-control window of small bundles can arrive at
-once, and verifying them in one turn would block the node for a good part of a second.
+once, from their publisher or from any relay, and verifying them in one turn would block the node
+for a good part of a second. During a flood, links and publishers therefore take turns.
 """
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable
 
-import attrs
-
-from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import LANE_OF
-from plumtree_quic.messages.link import Lane
+from plumtree_quic.ids import MemberKey, NodeId
+from plumtree_quic.messages.broadcast import Chunk, Gossip, Repair
 from plumtree_quic.net.interface import DatagramReceived, FrameReceived
+from plumtree_quic.rates import TokenBucket
 
-# About 2 ms of work.
-FRAMES_PER_TURN = 16
-# All frames on these lanes are queued, so that each lane stays in order.
-BUNDLE_LANES = (Lane.GOSSIP, Lane.SYNC, Lane.BULK)
+# The (rate, burst) of new bundles above which there is a flood. The rate is between what publishers
+# normally share (publish/bundle_rate.py) and the quota of one (auth/quota.py).
+FLOOD_BUNDLES_PER_S = (1_800.0, 500.0)
+# A flood lasts this long after its last burst, which outlasts the pauses of a throttled publisher.
+MAX_DEBT_S = 2.0
+# Per link. About 2 ms of work.
+BUNDLES_PER_TURN = 16
+
+_BUNDLE_FRAMES = (Gossip, Chunk, Repair)
 
 
-@attrs.define(eq=False, repr=False)
 class FloodQueue:
-    """The frames of flooding peers that have yet to be handled.
+    """The bundles that have arrived during a flood, and have yet to be verified.
 
     Args:
-        withhold_credit: given (peer, whether its frames are queued). This bounds each queue.
+        withhold_credit: given (peer, whether it has queued bundles). This bounds the queues.
 
     Attributes:
-        by_peer: usually empty.
+        is_active: whether to pass frames to `defer`, and to call `pop_turn`.
     """
 
-    _withhold_credit: Callable[[NodeId, bool], None]
-    by_peer: dict[NodeId, deque[FrameReceived]] = attrs.field(factory=dict, init=False)
-
-    def on_flood(self, peer: NodeId) -> None:
-        """Queue the further bundles of `peer`, until a turn finds none left."""
-        if peer not in self.by_peer:
-            self.by_peer[peer] = deque()
-
-    def defer(self, event: FrameReceived | DatagramReceived) -> bool:
-        """Queue a frame and return True, or return False if it should be handled now."""
-        queue = self.by_peer.get(event.link.peer)
-        if queue is None or not isinstance(event, FrameReceived):
-            return False
-        if is_deferred := LANE_OF[type(event.message)] in BUNDLE_LANES:
-            queue.append(event)
-        return is_deferred
-
-    def pop_all(self, peer: NodeId) -> list[FrameReceived]:
-        """Return all frames of `peer`, which must be handled before its link ends."""
-        frames = list(self.by_peer.pop(peer, ()))
-        self._withhold_credit(peer, False)
-        return frames
-
-    def pop_turn(self) -> list[FrameReceived]:
-        """Return the frames to handle in this turn."""
-        frames: list[FrameReceived] = []
-        for peer, queue in tuple(self.by_peer.items()):
-            if len(queue) <= FRAMES_PER_TURN:
-                frames += self.pop_all(peer)
-            else:
-                frames += (queue.popleft() for _ in range(FRAMES_PER_TURN))
-                self._withhold_credit(peer, True)
-        return frames
+    def __init__(self, withhold_credit: Callable[[NodeId, bool], None]) -> None:
+        self.is_active = False
+        self._withhold_credit = withhold_credit
+        self._bundles = TokenBucket(*FLOOD_BUNDLES_PER_S)
+        # For each peer, the queues of the publishers, in the order of their turns.
+        self._queues: dict[NodeId, OrderedDict[MemberKey, deque[FrameReceived]]] = {}
 
     @property
     def has_frames(self) -> bool:
         """Whether another turn is needed."""
-        return any(self.by_peer.values())
+        return bool(self._queues)
+
+    def on_new_bundle(self, now: float) -> None:
+        """Count a bundle that this node has accepted."""
+        bundles = self._bundles
+        bundles.spend(1, now)
+        if bundles.level < 0:
+            bundles.level = max(bundles.level, -MAX_DEBT_S * bundles.rate)
+            self.is_active = True
+
+    def defer(self, event: FrameReceived | DatagramReceived) -> bool:
+        """Queue a bundle and return True, or return False for any other frame."""
+        if not (isinstance(event, FrameReceived) and isinstance(event.message, _BUNDLE_FRAMES)):
+            return False
+        queues = self._queues.setdefault(event.link.peer, OrderedDict())
+        queues.setdefault(event.message.bundle.origin, deque()).append(event)
+        return True
+
+    def pop_all(self, peer: NodeId) -> list[FrameReceived]:
+        """Return all frames of `peer`, which must be handled before its link ends."""
+        self._withhold_credit(peer, False)
+        return [frame for queue in self._queues.pop(peer, {}).values() for frame in queue]
+
+    def pop_turn(self, now: float) -> list[FrameReceived]:
+        """Return the frames to handle in this turn."""
+        frames: list[FrameReceived] = []
+        for peer, queues in tuple(self._queues.items()):
+            for _ in range(BUNDLES_PER_TURN):
+                origin, queue = queues.popitem(last=False)
+                frames.append(queue.popleft())
+                if queue:
+                    queues[origin] = queue
+                elif not queues:
+                    del self._queues[peer]
+                    break
+            self._withhold_credit(peer, bool(queues))
+        self._bundles.refill(now)
+        self.is_active = self._bundles.level < 0 or self.has_frames
+        return frames

@@ -18,7 +18,6 @@ import attrs
 
 from plumtree_quic import structs
 from plumtree_quic.driver.counters import Counters
-from plumtree_quic.driver.flood_queue import BUNDLE_LANES
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.net.interface import EndpointProtocol, LinkProtocol
@@ -246,7 +245,7 @@ class Backpressure:
     def apply(self, link: LinkProtocol) -> None:
         """Withhold or grant credit on each lane of `link` according to the current state."""
         is_behind = self.is_store_backlogged or link.peer in self._queued_peers
-        for lane in BUNDLE_LANES:
+        for lane in (*_PUSH_LANES, Lane.SYNC):
             is_held = (link.peer, lane) in self._withheld or (link.peer, lane) in self._paused_until
             link.withhold_credit(lane, is_behind or is_held)
         link.withhold_credit(Lane.DIRECT, (link.peer, Lane.DIRECT) in self._paused_until)

@@ -8,10 +8,12 @@ from collections import Counter
 import pytest
 
 from plumtree_quic import PlumtreeConfig
+from plumtree_quic.driver import flood_queue
 from plumtree_quic.driver.auth import quota
-from plumtree_quic.driver.flood_queue import FRAMES_PER_TURN
+from plumtree_quic.driver.flood_queue import BUNDLES_PER_TURN
 from plumtree_quic.driver.publish import bundle_rate
 from plumtree_quic.messages.broadcast import Gossip
+from plumtree_quic.net.link import CloseCode
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.nodes import cluster as real_cluster
@@ -166,41 +168,78 @@ async def test_flood_of_valid_bundles_is_slowed_and_delays_nobody_else(is_relaye
     assert checked < 1.2 * (burst + rate * SECONDS)
 
 
-@pytest.mark.parametrize("closes_link", [False, True], ids=["link-stays", "link-closes"])
-async def test_flood_is_verified_a_few_bundles_per_turn_and_none_is_lost(closes_link, pki):
+@pytest.fixture
+def every_bundle_is_a_flood(monkeypatch):
+    monkeypatch.setattr(flood_queue, "FLOOD_BUNDLES_PER_S", (0.001, 0.0))
+    monkeypatch.setattr(flood_queue, "MAX_DEBT_S", 3_600.0)
+
+
+def record_bundles(node):
+    """Return a list of the (turn, topic) of each pushed bundle that `node` handles."""
+    handled = []
+
+    def record(_peer, frame):
+        if type(frame) is Gossip:
+            handled.append((inside.driver(node).counters.turns, frame.bundle.topics[0]))
+        return True
+
+    filter_frames(node, record)
+    return handled
+
+
+def send_unbatched(node, count, topic="flood"):
+    for _ in range(count):
+        inside.publisher(node).accept(topic, [b"x"])
+        inside.publisher(node).flush()
+    inside.turn(node)
+
+
+@pytest.mark.usefixtures("every_bundle_is_a_flood")
+@virtual
+async def test_relayed_flood_is_verified_in_slices_that_another_publisher_overtakes():
+    pairs = [("relay", name) for name in ("reader", "flooder", "calm")]
+    async with cluster(0) as net, connected_by(net, pairs) as nodes:
+        _relay, reader, flooder, calm = nodes.values()
+        for each in (flooder, calm):
+            await (await each.broadcast(b"first")).covered()
+        await asyncio.sleep(3)
+        handled = record_bundles(reader)
+        # Both reach the reader at once, on one link, with the flood in front.
+        with net.partition(reader):
+            send_unbatched(flooder, 300)
+            await asyncio.sleep(0.01)
+            send_unbatched(calm, 1, "calm")
+            await asyncio.sleep(0.01)
+        await asyncio.sleep(3)
+        topics = [topic for _, topic in handled]
+        assert Counter(topics) == {"flood": 300, "calm": 1}
+        assert topics.index("calm") <= BUNDLES_PER_TURN
+        assert max(Counter(turn for turn, _ in handled).values()) == BUNDLES_PER_TURN
+        # The relay has its credit back.
+        await (await flooder.broadcast_many([bytes(60_000)] * 10)).covered(timeout=0.1)
+
+
+@pytest.mark.usefixtures("every_bundle_is_a_flood")
+async def test_queued_bundles_are_delivered_although_their_link_closes(pki):
     async with real_cluster(pki, "ab") as (flooder, reader):
         await (await flooder.broadcast(b"first")).covered(timeout=WAIT_S)
-        driver = inside.driver(reader)
-        inside.accounts(reader).quota(flooder.id)._own_bundles.rate = 0.001
-        per_turn = Counter()
-        received = []
+        queue = inside.driver(reader).flood_queue
+        defer = queue.defer
+        deferred = []
 
-        def record(_peer, frame):
-            if type(frame) is Gossip:
-                per_turn[driver.counters.turns] += 1
-                received.append(frame.bundle.first)
-            return True
+        def close_once_full(event):
+            if is_deferred := defer(event):
+                deferred.append(event)
+                if len(deferred) == 100:
+                    event.link.close(CloseCode.GOING_AWAY, "test", inside.now(reader))
+            return is_deferred
 
-        filter_frames(reader, record)
-        link = inside.link(flooder, reader.id)
-        for _ in range(400):
-            inside.publisher(flooder).accept("", [b"x"])
-            inside.publisher(flooder).flush()
-        if closes_link:
-            while not driver.flood_queue.has_frames:
-                await asyncio.sleep(0)
-            queued = [each.message.bundle.first for each in driver.flood_queue.by_peer[flooder.id]]
-            inside.link(reader, flooder.id).close(0x10, "test", inside.now(reader))
-            await until(lambda: reader.stats()["links_down"])
-            assert set(queued) <= set(received)
-        await until(lambda: reader.stats()["messages_delivered"] == 401)
-        assert not driver.flood_queue.has_frames
-        if not closes_link:
-            assert received == sorted(received)
-            assert max(per_turn.values()) <= FRAMES_PER_TURN + 1
-            # Its credit is back.
-            await (await flooder.broadcast_many([bytes(60_000)] * 10)).covered(timeout=WAIT_S)
-            assert link is inside.link(flooder, reader.id)
+        queue.defer = close_once_full
+        # Nothing leaves the queue in the usual way, or comes again.
+        queue.pop_turn = lambda _now: []
+        send_unbatched(flooder, 100)
+        await until(lambda: reader.stats()["links_down"])
+        assert reader.stats()["bundles_delivered"] == 101
 
 
 async def echo(request):
