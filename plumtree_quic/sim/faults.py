@@ -60,8 +60,8 @@ class Fault:
         silent_break: a link breaks, and its ends find out only through their idle timeouts.
         busy_disk: the disk is full, with a write backlog large enough to trigger backpressure.
         flood: the first node sends the second more frames than its quota allows.
-        debt: the first node treats the second as having exhausted its signature verification quota,
-            and drops its signed frames.
+        debt: the first node treats the second as having exhausted its signature verification quota.
+            It drops its signed frames, and then pauses its bundles.
         conditions: the network changes to the fault's `conditions`.
 
     Attributes:

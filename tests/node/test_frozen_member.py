@@ -8,9 +8,9 @@ import asyncio
 import pytest
 
 from plumtree_quic import MemoryStore
-from plumtree_quic.driver.coverage import ROUND_TIMEOUT_S
 from plumtree_quic.node.maps.comparisons import REQUEST_TIMEOUT_S
 from plumtree_quic.proto.flow.coverage import MAX_OPEN_QUERIES
+from plumtree_quic.proto.flow.shared_queries import QUERY_TIMEOUT_S
 from plumtree_quic.proto.keepers.kept_group import CALL_TIMEOUT_S
 from plumtree_quic.testing import cluster
 from tests.rigs.private import policy_text, virtual
@@ -37,7 +37,7 @@ async def test_frozen_member_does_not_delay_coverage_that_the_others_provide(eno
     async with cluster(4) as net:
         net.partition(net[3])
         receipt = await net[0].broadcast(b"")
-        async with asyncio.timeout(ROUND_TIMEOUT_S / 4):
+        async with asyncio.timeout(QUERY_TIMEOUT_S / 4):
             assert (await receipt.covered(enough)).missing == (net[3].id,)
 
 

@@ -84,8 +84,9 @@ class Run(StoreSource):
         self.store = sqlite_store(directory, connect=connect, messages_max=1_000)
         recovered = self.store.open(wire.parse_bundle, 0)
         certificates = SimpleNamespace(chain=lambda key_id: ())
+        queries = SimpleNamespace(on_received=lambda *_: None)
         driver = SimpleNamespace(
-            core=SimpleNamespace(broadcasts=self.core),
+            core=SimpleNamespace(broadcasts=self.core, tracker=SimpleNamespace(coverage=queries)),
             loop=SimpleNamespace(call_soon_threadsafe=self.posted.put),
             listener=SimpleNamespace(deliver=self.on_delivered),
         )

@@ -168,14 +168,14 @@ def test_catch_up_shares_a_slow_link_with_new_messages():
 
 
 def test_catch_up_stays_within_the_signature_quota_of_the_peer(monkeypatch):
-    for module, name in ((quota, "SIGNATURES_PER_S"), (pull, "BUNDLES_PER_S")):
+    for module, name in ((quota, "OWN_BUNDLES_PER_S"), (pull, "BUNDLES_PER_S")):
         monkeypatch.setattr(module, name, tuple(each / 20 for each in getattr(module, name)))
     outage = Outage(LAN, "restart", 6.0, nodes=2)
     outage.publish(1_500, 1_000, seconds=5.0)
     outage.end()
     assert outage.catches_up_within(20.0)
-    accounts = outage.cluster.hosts[outage.name].driver.penalties.accounts
-    assert accounts.quota(outage.peers[0].id).dropped_frames == 0
+    counters = outage.cluster.hosts[outage.name].driver.counters
+    assert (counters.frames_throttled, counters.lanes_paused) == (0, 0)
 
 
 @pytest.mark.parametrize(("retention", "is_urgent"), [(300.0, False), (76.0, True)])
