@@ -4,7 +4,12 @@ An advertised name is ``KIND:SUBJECT``, where the subject is a group or a map. A
 with ``:DIGEST``, which tells groups with different topics apart.
 """
 
+import hashlib
+import json
 import re
+from collections.abc import Iterable
+
+from plumtree_quic.config.patterns import Topic
 
 GROUP_NAME = re.compile(r"[A-Za-z0-9._-]{1,48}")
 # Every replica advertises the first, and a durable one also the second, which keepers call.
@@ -29,6 +34,15 @@ REPLICA_HANDLERS = re.compile(
 """Finds the names of replicas in `Record.handler_text`."""
 
 
+class ImpliedName(str):
+    """A default group's `keep:` name, which a record holds as one bit beside its `group:` name.
+
+    It therefore takes no room from other names, and 0.9.0 takes the group for a plain one.
+    """
+
+    __slots__ = ()
+
+
 def is_builtin_name(name: str) -> bool:
     """Whether a handler belongs to the library."""
     return ":" in name
@@ -47,6 +61,12 @@ def subject_of(name: str) -> str:
 def replica_name(prefix: str, group: str, digest: str = "") -> str:
     """Return one of a replica's names. Without a digest, it is a prefix for any topics."""
     return f"{prefix}{group}:{digest}"
+
+
+def topics_digest(patterns: Iterable[str], *, has_key: bool) -> str:
+    """Return the last part of a replica's names."""
+    rows = sorted((str(each), isinstance(each, Topic) and "*" in each) for each in patterns)
+    return hashlib.sha256(json.dumps((rows, not has_key)).encode()).hexdigest()[:8]
 
 
 def keep_name_for(name: str) -> str:

@@ -185,6 +185,8 @@ class GroupService:
             ledgers=recovered.ledgers,
             contents=self._outbox_contents,
             set_outbox_limit=partial(setattr, self._broadcaster, "outbox_limit"),
+            set_outbox_wait=partial(setattr, self._broadcaster, "outbox_wait"),
+            calling_group=self._groups.calling_group,
         )
         self._outbox_contents = None
 
@@ -199,9 +201,8 @@ class GroupService:
                 self._rpc.requests,
                 self._groups.isolation,
                 is_node_ready,
+                self.discovery,
             )
-            if group.work.is_durable_group:
-                self.discovery.add_group(group.keep_handler, group.shape())
 
         self.discovery.start(self._declarations.values())
         if (siblings := self._siblings()) is not None:
@@ -276,20 +277,28 @@ class GroupService:
     # --- shutdown ---------------------------------------------------------------------------------
 
     def end_replica_handover(self) -> None:
-        """End the replicas' handover, and prepare the keeper for its own."""
+        """End the replicas' handover."""
         for group in self._groups:
             group.end_handover()
+
+    def begin_keeper_handover(self) -> None:
+        """Prepare the keeper for its own handover."""
         self.discovery.scan()  # a short-lived publisher may not have opened its ledgers yet
 
     def is_keeper_handing_over(self) -> bool:
-        """See `Keeper.is_handing_over`."""
+        """See `Departure.is_handing_over`."""
         keeper = self.discovery.keeper
-        return keeper is not None and keeper.is_handing_over()
+        return keeper is not None and keeper.departure.is_handing_over()
+
+    def is_keeper_saving_jobs(self) -> bool:
+        """See `Departure.is_saving_jobs`."""
+        keeper = self.discovery.keeper
+        return keeper is not None and keeper.departure.is_saving_jobs()
 
     def end_keeper_handover(self) -> None:
-        """See `Keeper.end_handover`."""
+        """See `Departure.end_handover`."""
         if (keeper := self.discovery.keeper) is not None:
-            keeper.end_handover()
+            keeper.departure.end_handover()
 
     def close(self) -> None:
         """Stop the replicas, and then the keeper."""
@@ -300,7 +309,7 @@ class GroupService:
     def save_and_report(self) -> None:
         """See `Keeper.save_and_report`."""
         if (keeper := self.discovery.keeper) is not None:
-            keeper.save_and_report()
+            self._state.stranded_error = keeper.save_and_report()
 
     async def release(self, deadline: float) -> None:
         """See `Adoption.close`."""

@@ -25,7 +25,7 @@ from plumtree_quic.concurrency.user_code import (
 )
 from plumtree_quic.config import Settings
 from plumtree_quic.config.arguments import invalid_argument
-from plumtree_quic.errors import JoinError, LocalProtocolError, NodeClosed
+from plumtree_quic.errors import JoinError, LocalProtocolError, NodeClosed, NotCovered
 from plumtree_quic.node.resources import Lifespan, Resources, check_lifespan
 from plumtree_quic.node.state import NodeState
 from plumtree_quic.node.supervisor import SupervisedTask
@@ -98,9 +98,10 @@ async def _serving(node: "Node", state: NodeState, service: AdminService) -> Asy
                 service.automatic = server
                 await server.start()
             yield
-    except JoinError as error:
+    except (JoinError, NotCovered) as error:
         # A service that is told to stop has not failed, and its log reports the unsent messages.
-        if error is not state.unsent_error:
+        # The callers raise the error about lost jobs, unless they have another.
+        if error is not state.unsent_error and error is not state.stranded_error:
             raise
     finally:
         if has_started and not is_disowned(node):
@@ -134,6 +135,8 @@ async def lifespan(node: "Node", state: NodeState, service: AdminService) -> Asy
             yield
         finally:
             leave_task.cancel()
+    if state.stranded_error is not None:
+        raise state.stranded_error.with_traceback(None)
 
 
 def run(node: "Node", lifecycle: "Lifecycle", main: Main | None, lifespan: Lifespan | None) -> None:
@@ -183,7 +186,8 @@ async def _run(
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
     lifecycle.admin.on_leave = stop_event.set
     serve = partial(_serve, node, lifecycle, main, stop_event, resources.node_timeout_s)
-    return await resources.hold(serve, lifecycle.shutdown_elapsed_s)
+    error = await resources.hold(serve, lifecycle.shutdown_elapsed_s)
+    return error or lifecycle.state.stranded_error
 
 
 async def _serve(

@@ -7,7 +7,7 @@ import attrs
 
 from plumtree_quic.observe.windows import WINDOW_S
 
-Bottleneck = Literal["seeds", "store", "members", "links", "subscribers"]
+Bottleneck = Literal["seeds", "store", "members", "links", "subscribers", "groups"]
 BOTTLENECKS: tuple[Bottleneck, ...] = get_args(Bottleneck)
 
 

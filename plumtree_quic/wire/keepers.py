@@ -16,6 +16,7 @@ from plumtree_quic.messages import keepers
 from plumtree_quic.messages.builtin_names import KEEP_PREFIX
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keepers import (
+    Age,
     Answer,
     Inquiry,
     Offer,
@@ -47,10 +48,10 @@ def pack_offer(offer: Offer) -> bytes:
         groups.pack_marks(offer.marks),
         list(map(groups.pack_bundle, offer.bundles)),
     )
-    if offer.publishers:
-        publishers = list(map(str, offer.publishers))
-        return values.pack((*fields, groups.pack_set(offer.dropped), publishers))
-    return values.pack((*fields, groups.pack_set(offer.dropped)) if offer.dropped else fields)
+    optional = [groups.pack_set(offer.dropped), list(map(str, offer.publishers)), offer.is_stopping]
+    while optional and not optional[-1]:
+        optional.pop()
+    return values.pack((*fields, *optional))
 
 
 def read_offer(data: bytes) -> Offer:
@@ -70,6 +71,7 @@ def read_offer(data: bytes) -> Offer:
         bundles=groups.read_bundles(fields[10]),
         dropped=groups.read_set(fields[11]) if fields[11:] else (),
         publishers=read_patterns(fields[12]) if fields[12:] else (),
+        is_stopping=len(fields) > 13 and read_flag(fields[13]),
     )
 
 
@@ -81,9 +83,11 @@ def pack_answer(answer: Answer) -> bytes:
         answer.is_leaving,
         answer.took_bundles,
         answer.awaits_confirmation,
-        [(*stream, *rest) for stream, *rest in answer.progress],
+        list(map(_pack_progress, answer.progress)),
         groups.pack_marks(answer.announced),
         [] if answer.shape is None else [pack_shape(answer.shape)],
+        [] if answer.idle_s is None else [answer.idle_s],
+        answer.waits_for,
     )
     return values.pack(fields)
 
@@ -91,6 +95,8 @@ def pack_answer(answer: Answer) -> bytes:
 def read_answer(data: bytes) -> Answer:
     """Decode an answer."""
     fields = values.unpack_array(data, 8)
+    idle = read_array(fields[8], 1) if fields[8:] else ()
+    awaited = read_array(fields[9], keepers.MAX_AWAITED_GROUPS) if fields[9:] else ()
     return Answer(
         counter=read_integer(fields[0], 1, MAX_SEQ),
         room=read_integer(fields[1], 0, MAX_SEQ),
@@ -100,6 +106,8 @@ def read_answer(data: bytes) -> Answer:
         progress=tuple(map(_read_progress, read_rows(fields[5], keepers.MAX_QUESTIONS, 7))),
         announced=groups.read_marks(read_array(fields[6], keepers.MAX_ANNOUNCED)),
         shape=next(map(read_shape, read_rows(fields[7], 1, 3)), None),
+        idle_s=read_integer(idle[0], 0, MAX_SEQ) if idle else None,
+        waits_for=tuple(values.read_text(each, MAX_HANDLER_NAME_BYTES) for each in awaited),
     )
 
 
@@ -127,7 +135,7 @@ def read_inquiry(data: bytes) -> Inquiry:
 
 def pack_claim(claim: Iterable[Progress]) -> bytes:
     """Encode the reply to an inquiry."""
-    return values.pack(([(*stream, *rest) for stream, *rest in claim],))
+    return values.pack((list(map(_pack_progress, claim)),))
 
 
 def read_claim(data: bytes) -> tuple[Progress, ...]:
@@ -137,7 +145,8 @@ def read_claim(data: bytes) -> tuple[Progress, ...]:
 
 
 def pack_ledger(saved: SavedLedger, sets: Sequence[Mapping[Process, Intervals]] = ()) -> bytes:
-    """Encode a ledger, and the whole sets of its done and dropped messages."""
+    """Encode a ledger, with `Ledger.saved_sets`."""
+    done, dropped, *others = map(pack_whole_set, sets or ({}, {}))
     fields = (
         saved.handler,
         str(saved.identity),
@@ -147,7 +156,10 @@ def pack_ledger(saved: SavedLedger, sets: Sequence[Mapping[Process, Intervals]] 
         saved.unlisted_count,
         groups.pack_marks(saved.marks),
         [] if saved.local_replica is None else [saved.local_replica],
-        *map(pack_whole_set, sets),
+        done,
+        dropped,
+        (saved.seen_at, saved.begins_at),
+        *others,
     )
     return values.pack(fields)
 
@@ -161,6 +173,7 @@ def read_ledger(data: bytes) -> SavedLedger:
     handler = values.read_text(fields[0], MAX_HANDLER_NAME_BYTES)
     if not handler.startswith(KEEP_PREFIX):
         raise WireError("a ledger has an invalid handler name")
+    times = next(iter(read_rows(fields[10:11], 1, 2)), (0, 0))
     return SavedLedger(
         handler=handler,
         identity=groups.read_node_id(fields[1]),
@@ -170,12 +183,15 @@ def read_ledger(data: bytes) -> SavedLedger:
         unlisted_count=read_integer(fields[5], 0, MAX_SEQ),
         marks=groups.read_marks(fields[6]),
         local_replica=next(map(read_process, read_rows(fields[7], 1, 2)), None),
+        seen_at=read_integer(times[0], 0, values.MAX_MILLISECONDS),
+        begins_at=read_integer(times[1], 0, values.MAX_MILLISECONDS),
     )
 
 
 def read_ledger_sets(data: bytes) -> list[dict[Process, Intervals]]:
-    """Decode the sets that follow a ledger. There are none if 0.4.0 has written it."""
-    return list(map(read_whole_set, values.unpack_array(data, 8)[8:10]))
+    """Decode the sets that follow a ledger. 0.4.0 wrote none, and 0.9.0 two."""
+    fields = values.unpack_array(data, 8)
+    return list(map(read_whole_set, (*fields[8:10], *fields[11:16])))
 
 
 def pack_whole_set(sets: Mapping[Process, Intervals]) -> list[object]:
@@ -216,21 +232,31 @@ def _read_question(row: tuple[Any, ...]) -> Question:
     return Question(read_process(row), first, read_integer(row[3], first, MAX_SEQ))
 
 
+def _pack_progress(progress: Progress) -> tuple[object, ...]:
+    stream, *fields, dead_lettered, kept = progress
+    if kept is not None:
+        return (*stream, *fields, dead_lettered, kept)
+    return (*stream, *fields, dead_lettered) if dead_lettered else (*stream, *fields)
+
+
 def _read_progress(row: tuple[Any, ...]) -> Progress:
     stream, first, last = _read_question(row)
-    sets = [read_ranges(each, 2 * keepers.MAX_RANGES) for each in row[4:7]]
+    sets = [read_ranges(each, 2 * keepers.MAX_RANGES) for each in row[4:9]]
     if any(ranges and (ranges[0][0] < first or ranges[-1][1] > last) for ranges in sets):
         raise WireError("an answer exceeds its range")
     progress = Progress(stream, first, last, *sets)
-    done = Intervals.of(progress.done)
-    if not all(done.covers(*each) for each in progress.dropped):
-        raise WireError("an answer drops a message that is not done")
+    if failed := progress.dropped + progress.dead_lettered:
+        done = Intervals.of(progress.done)
+        if not all(done.covers(*each) for each in failed):
+            raise WireError("an answer drops a message that is not done")
     return progress
 
 
 def pack_shape(shape: Shape) -> tuple[object, ...]:
     """Return the fields of a shape."""
     fields = (pack_topics(shape.topics), list(map(str, shape.replicas)), shape.is_named)
+    if shape.age is not None:
+        return (*fields, list(map(str, shape.keepers)), *shape.age)
     return (*fields, list(map(str, shape.keepers))) if shape.keepers else fields
 
 
@@ -240,7 +266,9 @@ def read_shape(row: tuple[Any, ...]) -> Shape:
     replicas = read_patterns(row[1])
     named = read_patterns(row[3]) if len(row) > 3 else ()
     _check_size((*topics, *replicas, *named))
-    return Shape(topics, replicas, read_flag(row[2]), named)
+    times = [read_integer(each, 1, values.MAX_MILLISECONDS) for each in row[4:6]]
+    age = Age(*times) if len(times) == 2 else None
+    return Shape(topics, replicas, read_flag(row[2]), named, age)
 
 
 def pack_declarations(rows: Iterable[tuple[str, Sequence[str], bytes]]) -> bytes:

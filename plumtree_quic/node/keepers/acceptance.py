@@ -4,8 +4,10 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Sequence
+from math import inf
 
-from plumtree_quic import structs
+import attrs
+
 from plumtree_quic.config.patterns import compile_patterns
 from plumtree_quic.driver.streams import Streams
 from plumtree_quic.ids import NodeId
@@ -22,16 +24,20 @@ INITIAL_DELAY_S = 0.001
 EXPIRED = "it expired on this node, which has no record that a replica accepted it"
 # Waiting cannot change these.
 FINAL_REASONS = (DROPPED, EXPIRED)
+# A dead letter holds its job's slot for up to this long. After a timeout, none waits for a while.
+LETTER_TIMEOUT_S = 2.0
+LETTER_PAUSE_S = 30.0
 _Messages = tuple[Process, int, int]  # a stream, and the first and last number
 
 
-@structs.frozen
+@attrs.define(eq=False, repr=False)
 class Acceptance:
     """`check_running` raises once the node has stopped."""
 
     _keeper: Keeper
     _streams: Streams
     _check_running: Callable[[], object]
+    _letters_wait_from: float = -inf
 
     async def wait(
         self,
@@ -52,14 +58,41 @@ class Acceptance:
                 if self._is_evicted(messages()):
                     return reason
                 return f"{reason}; this node still keeps it, so a retry can create a duplicate"
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(min(remaining_s, POLL_INTERVAL_S)):
-                    if delay_s < POLL_INTERVAL_S:
-                        await asyncio.sleep(delay_s)
-                        for group in groups:
-                            self._keeper.wake(group)
-                    await self._keeper.answered.wait()
-            delay_s = min(2 * delay_s or INITIAL_DELAY_S, POLL_INTERVAL_S)
+            delay_s = await self._ask(groups, delay_s, remaining_s)
+
+    async def _ask(self, groups: Sequence[KeptGroup], delay_s: float, remaining_s: float) -> float:
+        """Wait for an answer, and return the delay for the next time."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(min(remaining_s, POLL_INTERVAL_S)):
+                if delay_s < POLL_INTERVAL_S:
+                    await asyncio.sleep(delay_s)
+                    for group in groups:
+                        self._keeper.wake(group)
+                await self._keeper.answered.wait()
+        return min(2 * delay_s or INITIAL_DELAY_S, POLL_INTERVAL_S)
+
+    async def is_letter_taken(self, sender: str, topic: str, messages: _Messages) -> bool:
+        """Return whether a worker of any durable group but `sender` soon accepts a dead letter."""
+        directory = self._keeper.directory
+        now = time.monotonic()
+        deadline = now + LETTER_TIMEOUT_S if now >= self._letters_wait_from else now
+        delay_s = 0.0
+        while True:
+            self._check_running()
+            self._keeper.holdings.flush()
+            readers = (each for each in directory.groups if each.ledger.name != sender)
+            groups = [each for each in readers if each.replicas and each.ledger.takes(topic)]
+            reasons = [each.refusal(*messages) for each in groups]
+            if "" in reasons:
+                return True
+            is_ungreeted = any(subject_of(handler) != sender for handler, _ in directory.unknown)
+            if not is_ungreeted and all(each == DROPPED for each in reasons):
+                return False
+            if (remaining_s := deadline - time.monotonic()) <= 0:
+                if deadline > now:
+                    self._letters_wait_from = deadline + LETTER_PAUSE_S
+                return False
+            delay_s = await self._ask(groups, delay_s, remaining_s)
 
     def _check(
         self, name: str, counts: Callable[[NodeId], object], topic: str, messages: _Messages
@@ -82,7 +115,7 @@ class Acceptance:
         if not reasons:
             return (
                 f"this node has seen no durable group with this name on topic {topic!r}; check "
-                "that a replica runs with durable=True, and that its identity matches replicas="
+                "that a replica runs without durable=False, and that its identity matches replicas="
             ), []
         reason = max(reasons.values(), key=lambda each: (each in FINAL_REASONS, each))
         return reason, [group for group in reasons if reasons[group]]

@@ -93,13 +93,15 @@ class Archive:
             bytes=self._byte_count - later_count * bytes_per_message,
         )
 
-    def used(self, stream: Process, seq: int) -> float:
+    def used(self, stream: Process, seq: int, *, counts_space: bool = True) -> float:
         """Return the share of its time or space that a message has used, from 0 to 1."""
         if self._store is None:
             seconds = self.retention.limits.seconds
             self.retention.limits = Stamp(seconds, *self._streams.cache_capacity())
         share = self.retention.used(stream, seq, self.now())
-        return share if self.outbox is None else min(share, self.outbox.used(stream, seq))
+        if self.outbox is None:
+            return share
+        return min(share, self.outbox.used(stream, seq, counts_space=counts_space))
 
     def age_s(self, stream: Process, seq: int) -> float:
         """Return the age of a message, or 0 if it is unknown."""

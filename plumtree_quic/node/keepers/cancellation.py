@@ -42,7 +42,7 @@ class Cancellation:
         self, name: str, ids: Ids, readiness: Callable[[], Sequence[str]], scan: Callable[[], None]
     ) -> int:
         """See `Node.cancel_pending`. `scan` looks for new replicas among the members."""
-        declared = await self._jobs.group(name)
+        declared = await self._jobs.declared(name)
         if declared.has_publishers and not self._directory.is_named(declared):
             raise NotAllowed(
                 f"the replicas of group {name!r} do not name this node in keepers=, so they would "
@@ -53,20 +53,20 @@ class Cancellation:
         count = 0
         for stream, seqs in (await self._jobs.select(name, ids, [declared.pending])).items():
             for ranges in _slices(seqs):
-                count += self._cancel_slice(await self._jobs.group(name), stream, ranges)
+                count += self._cancel_slice(await self._jobs.declared(name), stream, ranges)
                 await asyncio.sleep(0)
-        version = (await self._jobs.group(name)).version
+        version = (await self._jobs.declared(name)).version
         unaware: list[NodeId] = []
         problem = "its store has not written that yet"
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 await self._save()
                 # A node that has just started would conclude that no replica runs.
-                while self._may_miss_replicas(await self._jobs.group(name)) and readiness():
+                while self._may_miss_replicas(await self._jobs.declared(name)) and readiness():
                     problem = f"it is not ready ({'; '.join(readiness())})"
                     await asyncio.sleep(POLL_INTERVAL_S)
                 scan()
-                while unaware := self._unaware(await self._jobs.group(name), version):
+                while unaware := self._unaware(await self._jobs.declared(name), version):
                     names = ", ".join(each.name for each in unaware)
                     problem = f"it has not been able to tell {names} yet"
                     await asyncio.sleep(POLL_INTERVAL_S)

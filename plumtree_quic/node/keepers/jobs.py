@@ -1,4 +1,4 @@
-"""Selects, lists and reads the pending and failed jobs of declared groups."""
+"""Selects, lists and reads the pending and failed jobs that a node keeps."""
 
 import asyncio
 import re
@@ -14,15 +14,17 @@ from plumtree_quic.api.failed import JobInfo
 from plumtree_quic.api.message import Message
 from plumtree_quic.errors import ConfigError, MessageTooLarge, NotAllowed, WireError, quote
 from plumtree_quic.ids import MessageId, member_key, unique_text
+from plumtree_quic.messages.builtin_names import subject_of
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Range
-from plumtree_quic.node.keepers.declarations import undeclared_error
+from plumtree_quic.node.keepers.declarations import undeclared_error, unknown_group_error
 from plumtree_quic.node.keepers.holdings import Holdings
 from plumtree_quic.node.pubsub.encryption import Decrypter
 from plumtree_quic.observe.application import KeptGroupStats
 from plumtree_quic.proto.groups.sets import SeqSets
 from plumtree_quic.proto.keepers.declared import DeclaredGroup
 from plumtree_quic.proto.keepers.directory import Directory
+from plumtree_quic.proto.keepers.group_jobs import GroupJobs
 from plumtree_quic.store.contract import StoredBundle
 
 # Retries are published concurrently, so that they share a commit.
@@ -49,16 +51,30 @@ class Jobs:
     _holdings: Holdings
     _check_running: Callable[[], object]
 
-    async def group(self, name: str) -> DeclaredGroup:
+    async def group(self, name: str) -> GroupJobs:
         """Return a group once it has all of its jobs. Raises ConfigError or NodeClosed."""
+        directory = self._directory
         while True:
             self._check_running()
-            if (declared := self._directory.declared.get(name)) is None:
-                raise undeclared_error(name)
-            if declared.is_loaded:
+            jobs = directory.jobs_of(name)
+            ungreeted = (subject_of(handler) for handler, _ in directory.unknown)
+            if not (jobs.declared or jobs.ledgers or name in ungreeted):
+                raise unknown_group_error(name)
+            if all(each.is_loaded for each in ([jobs.declared] if jobs.declared else jobs.ledgers)):
                 self._holdings.flush()
-                return declared
+                for ledger in jobs.ledgers:
+                    self._holdings.drop_unheld(ledger, ledger.unlogged)
+                return jobs
             await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def declared(self, name: str) -> DeclaredGroup:
+        """Like `group`, for what only a declared group supports."""
+        self._check_running()
+        if name not in self._directory.declared or not (
+            declared := (await self.group(name)).declared
+        ):
+            raise undeclared_error(name)
+        return declared
 
     # --- IDs --------------------------------------------------------------------------------------
 
@@ -77,8 +93,7 @@ class Jobs:
         """
         if ids is None:
             return among[0].clone()
-        known = ((await self.group(name)).seen, *among)
-        streams = self._by_prefix({stream for each in known for stream in each})
+        streams = self._by_prefix((await self.group(name)).streams().union(*among))
         selected: SeqSets[Process] = SeqSets()
         for count, job_id in enumerate(ids, 1):
             match = _ID.fullmatch(unique_text(job_id))
@@ -134,13 +149,14 @@ class Jobs:
             ledgers = [each.ledger for each in self._directory.named(group.name)]
             return {
                 "pending_ids": _id_ranges(*(each.pending for each in ledgers)),
+                "failed_ids": _id_ranges(*(each.failed for each in ledgers)),
                 # If it counts as declared nevertheless, its record is corrupt.
                 "is_loaded": not group.is_declared and all(each.is_loaded for each in ledgers),
             }
         pending = [declared.pending, *(each.pending for each in declared.ledgers)]
         return {
             "pending_ids": _id_ranges(*pending),
-            "failed_ids": _id_ranges(declared.failed),
+            "failed_ids": _id_ranges(self._directory.jobs_of(group.name).failed()),
             "is_loaded": declared.is_loaded,
         }
 
@@ -174,9 +190,8 @@ class Jobs:
         self, name: str, ids: Collection[MessageId | str], decrypter: Decrypter
     ) -> list[Message]:
         """See `Node.read_jobs`."""
-        declared = await self.group(name)
-        among = (declared.pending, declared.failed)
-        selected = await self.select(name, ids, among)
+        jobs = await self.group(name)
+        selected = await self.select(name, ids, (jobs.pending(), jobs.failed()))
         unread = selected.clone()
         found: list[Message] = []
         size = 0
@@ -190,10 +205,13 @@ class Jobs:
                     )
                 found.append(message)
                 unread.remove((member_key(message.origin), message.epoch), [(message.seq,) * 2])
-        await self.group(name)
+        jobs = await self.group(name)
+        among = (jobs.pending(), jobs.failed()) if unread else ()
         for stream in unread:
             for count, span in enumerate(unread.outside(stream, ()), 1):
-                if ranges := [part for each in among for part in each.inside(stream, [span])]:
+                ranges = [part for each in among for part in each.inside(stream, [span])]
+                # A pending job that was evicted may still be with a worker.
+                if ranges := [at for at in ranges if self._holdings.archive.has(stream, at)]:
                     raise NotAllowed(
                         f"this node cannot read job {next(self.id_lines(stream, ranges))[0]}: its "
                         "policy does not allow it to read the topic, or it lacks the topic's key"

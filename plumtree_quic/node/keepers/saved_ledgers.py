@@ -5,6 +5,7 @@ Declared groups are saved in the outbox instead.
 
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from math import inf
 from typing import TypeVar
 
 import attrs
@@ -15,7 +16,7 @@ from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keepers import SavedLedger
 from plumtree_quic.proto.keepers.declared import DeclaredGroup
-from plumtree_quic.proto.keepers.kept_group import KeptGroup
+from plumtree_quic.proto.keepers.directory import Directory
 from plumtree_quic.store.contract import LedgerStore
 from plumtree_quic.store.outbox import OutboxStore
 from plumtree_quic.wire.keepers import (
@@ -34,6 +35,8 @@ _NODE_IDS = "publishers"
 _DECLARED = "declared "
 # Marks a group with `publishers`, in case its record becomes corrupt.
 _WITH_PUBLISHERS = "shared "
+# While a group has replicas, that is saved this often.
+SEEN_INTERVAL_S = 300.0
 _T = TypeVar("_T")
 
 
@@ -51,6 +54,7 @@ class SavedLedgers:
     corrupt_names: set[str] = attrs.field(factory=set)
     written_bytes: int = 0
     _saved: dict[str, bytes] = attrs.field(init=False)
+    _seen_at: dict[str, float] = attrs.field(factory=dict)
     _declared_names: set[str] = attrs.field(factory=set)
     _names_with_publishers: set[str] = attrs.field(factory=set)
 
@@ -58,7 +62,7 @@ class SavedLedgers:
         self._saved = {name: data for name, data in self._recovered.items() if name != _NODE_IDS}
 
     def read_ledgers(self) -> Iterator[tuple[SavedLedger, list[dict[Process, Intervals]]]]:
-        """Yield the ledgers from before a restart, each with its done and dropped messages."""
+        """Yield the ledgers from before a restart, each with `Ledger.saved_sets`."""
         for name in self._saved:
             if ledger := self._read(name, lambda data: (read_ledger(data), read_ledger_sets(data))):
                 yield ledger
@@ -109,25 +113,33 @@ class SavedLedgers:
         if isinstance(self._store, LedgerStore):
             self._store.put_ledger(_NODE_IDS, pack_node_ids(node_ids))
 
-    def save(self, groups: Iterable[KeptGroup], *, is_last: bool = False) -> int:
+    def save(self, directory: Directory, *, is_last: bool = False) -> int:
         """Write the changes, and return the ticket of the last write, or 0."""
         store = self._store
-        by_name = {f"{each.ledger.handler} {each.ledger.identity}": each for each in groups}
+        by_name = {
+            f"{each.ledger.handler} {each.ledger.identity}": each for each in directory.groups
+        }
         if not (by_name or self._saved) or not isinstance(store, LedgerStore):
+            for group in directory.groups:
+                group.ledger.has_unsaved_failures = False  # they end with its jobs
             return 0
         ticket = 0
         for name, group in by_name.items():
-            if group.ledger.is_changed or is_last:
+            is_stale = group.seen_at > self._seen_at.get(name, -inf) + SEEN_INTERVAL_S
+            if group.ledger.is_changed or is_stale or is_last:
+                self._seen_at[name] = group.seen_at
+                seen_at = max(1, round(1000 * (group.seen_at + directory.unix_offset_s)))
                 announcement = (None, ()) if is_last else group.local_announcement()
                 ledger = group.ledger
-                saved = ledger.save(*announcement, group.holder)
-                data = pack_ledger(saved, (ledger.done, ledger.dropped))
+                saved = ledger.save(*announcement, group.holder, seen_at)
+                data = pack_ledger(saved, ledger.saved_sets)
                 if data != self._saved.get(name):
                     self._saved[name] = data
                     self.written_bytes += len(data)
                     ticket = store.put_ledger(name, data)
         for name in sorted(self._saved.keys() - by_name.keys()):
             del self._saved[name]
+            self._seen_at.pop(name, None)
             ticket = store.forget_ledger(name)
         return ticket
 

@@ -49,9 +49,10 @@ class SiblingOutbox:
         contents = contents or store.recover_outbox()
         self.values = contents.values
         directory = self.directory = Directory(MemberKey(b""))
+        directory.host.is_own = lambda _: True
         saved = SavedLedgers(None, ledgers)
-        for ledger, sets in saved.read_ledgers():
-            directory.restore(ledger, time.monotonic(), sets)
+        for saved_ledger, sets in saved.read_ledgers():
+            directory.restore(saved_ledger, time.monotonic(), sets)
         directory.declared = {each.name: each for each in saved.read_declared(self.values)}
         self.corrupt_names = saved.corrupt_names
         self._adopted = Adopted(store)
@@ -69,9 +70,11 @@ class SiblingOutbox:
             self._held[stream] = Intervals.of((row.first, row.last) for row in self.rows[stream])
         self.owed: SeqSets[Process] = SeqSets()
         for group in directory.groups:
+            ledger = group.ledger
             self.owed.merge(
-                (stream, seqs.ranges()) for stream, seqs in group.ledger.pending.items()
+                (at, ledger.pending.outside(at, [ledger.confirmed])) for at in ledger.pending
             )
+            self.owed.include(ledger.failed)
         for declared in directory.declared.values():
             for stream, seqs in [*declared.pending.items(), *declared.failed.items()]:
                 self.owed.add(stream, seqs.ranges())

@@ -266,6 +266,7 @@ class Transfer:
             new = declared.failed.missing(stream, declared.pending.missing(stream, ranges))
             failed = original.failed.inside(stream, new)
             declared.adopt(stream, new, original.pending.inside(stream, new), failed)
+            declared.note_dead_lettered(stream, original.dead_lettered.inside(stream, failed))
             declared.received.add(stream, original.received.inside(stream, ranges))
 
     def _add_to_ledgers(self, stream: Process, span: Range, index: TopicIndex) -> None:
@@ -280,11 +281,23 @@ class Transfer:
                 groups = [
                     each for each in self._versions(original) if each.ledger.topics.find(topic)
                 ]
-                is_pending = bool(original.done.missing(stream, ranges))
-                if is_pending and not groups and keeper.holdings.keeps(original, stream):
+                failed = original.failed.inside(stream, ranges) + original.unsettled.inside(
+                    stream, ranges
+                )
+                is_needed = bool(failed or original.done.missing(stream, ranges))
+                if is_needed and not groups and keeper.holdings.keeps(original, stream):
                     groups = [keeper.directory.add_copy(original, time.monotonic())]
                 for group in groups:
-                    group.ledger.finish(stream, done, original.dropped.inside(stream, ranges))
+                    ledger = group.ledger
+                    ledger.finish(stream, done, original.dropped.inside(stream, ranges))
+                    ledger.dead_lettered.add(stream, original.dead_lettered.inside(stream, ranges))
+                    ledger.skipped.add(stream, original.skipped.inside(stream, ranges))
+                    ledger.confirmed.add(stream, original.confirmed.inside(stream, ranges))
+                    ledger.has_had_jobs = True
+                if groups:
+                    ledger = groups[0].ledger
+                    ledger.failed.add(stream, original.failed.inside(stream, ranges))
+                    ledger.unsettled.add(stream, original.unsettled.inside(stream, ranges))
         for group in keeper.directory.groups:
             if keeper.holdings.keeps(group.ledger, stream):
                 group.add(index, is_adopted=True)

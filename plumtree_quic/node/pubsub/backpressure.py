@@ -15,7 +15,7 @@ from typing import Any
 import attrs
 
 from plumtree_quic.api.buffer import MessageBuffer
-from plumtree_quic.concurrency.user_code import UserCall, blocked_call, current_call
+from plumtree_quic.concurrency.user_code import Caller, UserCall, current_caller
 from plumtree_quic.concurrency.yielding import is_read_by
 from plumtree_quic.config.patterns import PatternTree
 from plumtree_quic.driver.backlog_gate import BacklogGate
@@ -32,12 +32,6 @@ from plumtree_quic.store.contract import StoredBundle
 # publisher is then let through, but from CYCLE_FILL on only after HUNG_S.
 CYCLE_S = 0.1
 CYCLE_FILL = 0.75
-
-_Caller = tuple[asyncio.Task[Any] | None, UserCall | None]
-
-
-def _current_caller() -> _Caller:
-    return asyncio.current_task(), current_call.get() or blocked_call.get()
 
 
 @attrs.define(eq=False, repr=False)
@@ -66,7 +60,7 @@ class _Reader:
     def copy_taken(self) -> Collection[object]:
         return self.taken.copy()  # a subscriber's thread may be removing items
 
-    def is_caller(self, caller: _Caller, buffer: MessageBuffer[Any]) -> bool:
+    def is_caller(self, caller: Caller, buffer: MessageBuffer[Any]) -> bool:
         """Whether `caller` is this reader's code, so that waiting for it would deadlock."""
         task, call = caller
         return is_read_by(task, buffer) or (call is not None and self.has_call(call))
@@ -102,7 +96,7 @@ class SubscriberBackpressure:
         # One entry for each broadcast of a reader that waits for a subscription of this node.
         self._waiting_locally: list[_Reader] = []
         # The callers that wait in `broadcast()`, and the backlogs that each of them reads.
-        self._waiting: dict[_Caller, list[Backlog]] = {}
+        self._waiting: dict[Caller, list[Backlog]] = {}
         gate.admits = self._admits
         gate.backlog_fill = self._fill
 
@@ -203,14 +197,14 @@ class SubscriberBackpressure:
     # --- this node's broadcasts -------------------------------------------------------------------
 
     def _callers(self) -> list[_Reader]:
-        caller = _current_caller()
+        caller = current_caller()
         backlogs = self.backlogs.items()
         return [each for each, backlog in backlogs if each.is_caller(caller, backlog.buffer)]
 
     @contextlib.contextmanager
     def caller_waiting(self) -> Iterator[None]:
         """Wrap a wait in `broadcast()`. A reader that is the caller does not count as hung."""
-        caller = _current_caller()
+        caller = current_caller()
         backlogs = self._waiting[caller] = [self.backlogs[reader] for reader in self._callers()]
         for backlog in backlogs:
             backlog.waiting_calls += 1

@@ -43,6 +43,7 @@ from plumtree_quic.security.policy import Policy
 
 if TYPE_CHECKING:
     from plumtree_quic.node.keepers.outbox_limit import OutboxLimit
+    from plumtree_quic.node.keepers.outbox_wait import OutboxWait
     from plumtree_quic.node.tracing import Spans
 
 _T = TypeVar("_T")
@@ -64,6 +65,7 @@ class Broadcaster:
         join_buffer: buffers broadcasts while the node is joining.
         after_send: a test hook, awaited before a broadcast returns.
         outbox_limit: raises OutboxFull for declared work that does not fit, if there is any.
+        outbox_wait: holds back the jobs of other durable groups, once the node has met one.
         reject_reason: why peers would reject this node's signatures, or "" if they would not.
         stall: tracks how long publishing has been blocked.
         yielder: for the application's calls, once their messages are accepted. Yielding any earlier
@@ -77,6 +79,7 @@ class Broadcaster:
     join_buffer: JoinBuffer | None = None
     after_send: Callable[[], Awaitable[None]] | None = None
     outbox_limit: "OutboxLimit | None" = None
+    outbox_wait: "OutboxWait | None" = None
     reject_reason: str = ""
     stall: PublishStall = attrs.field(factory=PublishStall)
     yielder: Yielder = attrs.field(factory=Yielder)
@@ -117,6 +120,7 @@ class Broadcaster:
             or get_ident() != self._thread_id
             or not (state.loop and state.loop.is_running())
             or (self._backpressure.backlogs and self._backpressure.must_wait(topic))
+            or ((wait := self.outbox_wait) is not None and wait.is_active and wait.must_wait(topic))
         ):
             return None
         driver = state.driver()
@@ -180,7 +184,8 @@ class Broadcaster:
             provenance = attrs.evolve(provenance, is_dead_letter=SOURCE_TOPIC_HEADER in headers)
         trace = wire.pack_trace(job.trace) if job.trace else b""
         packed_headers = wire.pack_headers(headers)
-        await self._send((job.payload,), job.topic, trace, packed_headers, None, None, provenance)
+        arguments = ((job.payload,), job.topic, trace, packed_headers, None, None, provenance)
+        await self._send(*arguments, needs_room=False)
         self.publisher.flush()  # `_send` does not wait for a store that is not durable
 
     async def _send_dead_letter(
@@ -248,6 +253,7 @@ class Broadcaster:
         *,
         ignores_drain: bool = False,
         awaits_store: bool = True,
+        needs_room: bool = True,
     ) -> Receipt:
         driver = self._state.driver_for_broadcast(ignores_drain)
         self._thread_id = get_ident()
@@ -277,6 +283,11 @@ class Broadcaster:
         last_seq = 0
         last_small_seq = 0
         while index < len(payloads):
+            wait = self.outbox_wait if needs_room else None
+            if wait is not None and wait.is_active and wait.must_wait(topic):
+                progress = _describe_progress(index, len(payloads))
+                await self._wait_for_outbox(wait, topic, deadline, progress)
+                self._state.driver_for_broadcast(ignores_drain)
             if self._backpressure.backlogs and self._backpressure.must_wait(topic):
                 progress = _describe_progress(index, len(payloads)) or "; nothing was sent"
                 error_text = f"a subscriber of this node stayed too far behind{progress}"
@@ -296,6 +307,7 @@ class Broadcaster:
                     on_sequenced=on_sequenced,
                     provenance=provenance,
                     ignores_drain=ignores_drain,
+                    wait=wait,
                 )
                 first_seq = first_seq or large_first_seq
                 index += 1
@@ -308,6 +320,8 @@ class Broadcaster:
                 self._state.driver_for_broadcast(ignores_drain)
                 if _needs_chunks(driver, size, topic):
                     continue  # the topic became private during the wait
+                if wait is not None and wait.is_full(topic):
+                    continue  # the calls before this one have filled the outbox
             batch = payloads[index : index + wire.MAX_BUNDLE_MESSAGES]
             last_seq, count, is_bundle_full = self.publisher.accept(
                 topic, batch, trace_context, headers, provenance
@@ -336,6 +350,12 @@ class Broadcaster:
             await self.after_send()
         return make_receipt(self._state, topic, self.publisher.epoch, first_seq, last_seq, headers)
 
+    async def _wait_for_outbox(
+        self, wait: "OutboxWait", topic: str, deadline: float, progress_text: str
+    ) -> None:
+        error_text = wait.describe(topic) + (progress_text or "; nothing was sent")
+        await self._wait_with_deadline(wait.wait_for_room(topic), deadline, error_text, "groups")
+
     async def _wait_until_flushed(self, buffer: JoinBuffer, last_seq: int, deadline: float) -> None:
         """Apply backpressure to a buffered call, or its caller could leave with a backlog unsent.
 
@@ -361,6 +381,7 @@ class Broadcaster:
         on_sequenced: OnSequenced | None,
         provenance: Provenance | None,
         ignores_drain: bool,
+        wait: "OutboxWait | None",
     ) -> tuple[int, int]:
         """Send a chunked message, and return its first and last sequence numbers."""
         self._state.driver_for_broadcast(ignores_drain)
@@ -368,6 +389,10 @@ class Broadcaster:
             f"another large message is still being sent; this one was not sent{progress_text}"
         )
         await self._wait_with_deadline(self.publisher.wait_for_large_slot(), deadline, error_text)
+        while wait is not None and wait.is_full(topic):  # the calls before this one have filled it
+            await self._wait_for_outbox(wait, topic, deadline, progress_text)
+            slot = self.publisher.wait_for_large_slot()
+            await self._wait_with_deadline(slot, deadline, error_text)
         self._state.driver_for_broadcast(ignores_drain)
         self._state.measures.message_size.observe(len(payload))
         first_seq, last_seq, all_queued = self.publisher.accept_large(

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from itertools import islice
+from math import inf
 
 import attrs
 
@@ -76,7 +77,7 @@ class Answers:
         self._apply_dropped(keeper, offer.dropped, now)
         self._apply_marks(keeper, offer.marks, now)
         is_overdrawn = not self._budget(keeper, now).take(now, 0)
-        return replica.room(FULL_SHARE) > 0 and not is_overdrawn
+        return replica.room(1.0 if offer.is_stopping else FULL_SHARE) > 0 and not is_overdrawn
 
     def _has_received(self, stream: Process, span: Range) -> bool:
         """Whether finishing a range costs no budget, because the backlog's limits cover it."""
@@ -176,9 +177,12 @@ class Answers:
             if entry.stream in asked and level in after_failure
         )
         is_leaving = replica.is_leaving or replica.is_standby
+        # A keeper that stops cannot wait for the backlog to shrink.
+        room = replica.room(1.0 if offer.is_stopping else ROOM_SHARE)
         return Answer(
             counter=counter,
-            room=0 if is_leaving else replica.room(ROOM_SHARE),
+            room=0 if is_leaving else room,
+            idle_s=None if replica.handled_at == -inf else max(0, int(now - replica.handled_at)),
             is_leaving=is_leaving,
             awaits_confirmation=is_witness and replica.witnesses.are_needed(now),
             progress=tuple(self._progress(each, max_ranges) for each in offer.questions),
@@ -190,7 +194,13 @@ class Answers:
         state = self._replica.backlog.streams.get(stream)
         if state is None:
             return Progress(stream, first, last)
-        for each in (state.received, state.declined, state.done, state.dropped):
+        for each in (
+            state.received,
+            state.declined,
+            state.done,
+            state.dropped,
+            state.dead_lettered,
+        ):
             last = min(last, each.cutoff(first, max_ranges))
         held = Intervals.of(state.received.within(first, last))
         for declined in state.declined.within(first, last):
@@ -202,4 +212,5 @@ class Answers:
             held=tuple(held.ranges()),
             done=tuple(state.done.within(first, last)),
             dropped=tuple(state.dropped.within(first, last)),
+            dead_lettered=tuple(state.dead_lettered.within(first, last)),
         )

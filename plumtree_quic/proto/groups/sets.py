@@ -38,6 +38,10 @@ class SeqSets(defaultdict[_K, Intervals]):
         for key, ranges in rows:
             self.add(key, ranges)
 
+    def include(self, other: "SeqSets[_K]") -> None:
+        """Add the numbers in other sets."""
+        self.merge((key, seqs.ranges()) for key, seqs in other.items())
+
     def remove(self, key: _K, ranges: Iterable[Range]) -> None:
         """Remove ranges from one set, and the set itself once it is empty."""
         if (seqs := self.get(key)) is not None:

@@ -8,6 +8,7 @@ declared, both or neither must also match the declaration.
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from enum import IntEnum
+from math import inf
 
 import attrs
 
@@ -19,11 +20,16 @@ from plumtree_quic.messages.keepers import Declaration, SavedLedger, Shape
 from plumtree_quic.proto.groups.forwarder import MAX_BACKLOG_AGE_S
 from plumtree_quic.proto.groups.sets import SeqSets
 from plumtree_quic.proto.keepers.declared import DeclaredGroup
+from plumtree_quic.proto.keepers.group_jobs import GroupJobs
 from plumtree_quic.proto.keepers.kept_group import KeptGroup
-from plumtree_quic.proto.keepers.ledger import Ledger, admits
+from plumtree_quic.proto.keepers.ledger import Host, Ledger, admits
+from plumtree_quic.proto.keepers.lifetime import MAX_KEPT_S, earliest, kept_for_s
 
 MAX_LEDGERS = 1_024
-MAX_LEDGERS_PER_IDENTITY = 64
+# More groups than a member record can list.
+MAX_LEDGERS_PER_IDENTITY = 320
+# How long the publishers leave failed jobs to keepers that are not running.
+KEEPERS_AWAY_S = 300.0
 
 Advertisers = dict[str, dict[Process, NodeId]]
 """The live members that advertise each `keep:` handler."""
@@ -47,6 +53,11 @@ class Directory:
         unknown: the candidates that have no ledger because they have yet to describe their group.
         refused: those that have none because of the limits.
         remembered: the groups that get a ledger without a greeting; see notice_table.py.
+        described_at: the Unix time of each group's newest notice.
+        retired: the groups that their own identity has retired.
+        plain: the identities of the live plain replicas, by the `keep:` handler that they lack.
+        unix_offset_s: what to add to `now` to get the Unix time.
+        expires_from: until then, a restarted keeper waits to hear of groups that seem to be gone.
         keepers_with_publishers: by group name, the live members that declare it with `publishers`.
         to_greet: the replicas that must be asked for their shape, by candidate.
     """
@@ -55,10 +66,16 @@ class Directory:
     groups: list[KeptGroup] = attrs.field(factory=list)
     declared: dict[str, DeclaredGroup] = attrs.field(factory=dict)
     lost: Counter[str] = attrs.field(factory=Counter)
+    host: Host = attrs.field(factory=Host)
     advertisers: Advertisers = attrs.field(factory=dict)
     unknown: set[Candidate] = attrs.field(factory=set)
     refused: set[Candidate] = attrs.field(factory=set)
     remembered: dict[Candidate, Shape] = attrs.field(factory=dict)
+    described_at: dict[Candidate, float] = attrs.field(factory=dict)
+    retired: dict[Candidate, Shape] = attrs.field(factory=dict)
+    plain: dict[str, set[NodeId]] = attrs.field(factory=dict)
+    unix_offset_s: float = 0.0
+    expires_from: float = -inf
     keepers_with_publishers: dict[str, list[NodeId]] = attrs.field(factory=dict)
     to_greet: dict[Candidate, dict[Process, NodeId]] = attrs.field(factory=dict)
     _greeted: dict[tuple[Candidate, Process], Shape] = attrs.field(factory=dict)
@@ -78,6 +95,13 @@ class Directory:
         for group in self.groups:
             by_name[group.ledger.name].append(group)
         return by_name
+
+    def jobs_of(self, name: str, groups: Sequence[KeptGroup] | None = None) -> GroupJobs:
+        """Return a group's jobs. Pass the result of `named` as `groups`, if it is at hand."""
+        if (declared := self.declared.get(name)) is not None:
+            return GroupJobs(declared, declared.ledgers)
+        groups = self.named(name) if groups is None else groups
+        return GroupJobs(None, [each.ledger for each in groups])
 
     def serving(self, declared: DeclaredGroup) -> list[KeptGroup]:
         """Return the groups whose replicas may finish the work of a declared group."""
@@ -112,18 +136,29 @@ class Directory:
     def restore(
         self, saved: SavedLedger, now: float, sets: Sequence[Mapping[Process, Intervals]] = ()
     ) -> None:
-        """Add a ledger from the store. `sets` has all of its done and dropped messages."""
-        self.groups.append(KeptGroup(Ledger.restore(saved, self.lost, sets), self._local_key, now))
+        """Add a ledger from the store, with `Ledger.saved_sets`."""
+        ledger = Ledger.restore(saved, self.lost, sets)
+        ledger.host = self.host
+        self.groups.append(group := KeptGroup(ledger, self._local_key, now))
+        if saved.seen_at:
+            group.seen_at = min(now, saved.seen_at / 1000 - self.unix_offset_s)
 
     def add_copy(self, original: Ledger, now: float) -> KeptGroup:
         """Add a ledger with the finished messages of another keeper's."""
-        ledger = Ledger(original.handler, original.identity, original.shape, self.lost)
+        ledger = self._new_ledger(original.handler, original.identity, original.shape, now)
         for stream, seqs in original.done.items():
             ranges = seqs.ranges()
             ledger.finish(stream, ranges, original.dropped.inside(stream, ranges))
+        ledger.skipped = original.skipped.clone()
         self.groups.append(KeptGroup(ledger, self._local_key, now))
         self.link()
         return self.groups[-1]
+
+    def _new_ledger(self, handler: str, identity: NodeId, shape: Shape, now: float) -> Ledger:
+        begins_at = int(1000 * (now + self.unix_offset_s - MAX_BACKLOG_AGE_S))
+        if shape.age is not None:
+            begins_at = max(begins_at, shape.age.changed_at)
+        return Ledger(handler, identity, shape, self.lost, self.host, max(0, begins_at))
 
     def declare(self, declaration: Declaration) -> None:
         """Add a declared group, or change its topics and replicas."""
@@ -162,7 +197,26 @@ class Directory:
             new = {at: each for at, each in members.items() if (key, at) not in self._greeted}
             if new and (key in self.unknown or needs_all) and key not in self.refused:
                 self.to_greet[key] = new
-        return [each for each in self.groups if each.set_replicas(self._replicas(each), now)]
+        return [each for each in self.groups if self._update_group(each, now)]
+
+    def _update_group(self, group: KeptGroup, now: float) -> bool:
+        """Return whether its replicas have changed."""
+        ledger = group.ledger
+        has_changed = group.set_replicas(self._replicas(group), now)
+        described_at = self.described_at.get((ledger.handler, ledger.identity), -inf)
+        group.seen_at = max(group.seen_at, min(now, described_at - self.unix_offset_s))
+        if ledger.has_keeper_with_publishers:
+            group.keepers_seen_at = now
+        is_recent = now < group.keepers_seen_at + KEEPERS_AWAY_S
+        ledger.expects_keepers = is_recent and bool(ledger.shape.keepers) and not ledger.declared
+        may_be_plain = ledger.shape.age is not None and not (group.replicas or ledger.declared)
+        ledger.is_plain = may_be_plain and any(
+            each == ledger.identity or admits(ledger.shape.replicas, each)
+            for each in self.plain.get(ledger.handler, ())
+        )
+        if ledger.is_plain and has_changed:
+            ledger.skip_pending()
+        return has_changed
 
     def _update_shapes(self, live: dict[Candidate, dict[Process, NodeId]]) -> None:
         self._greeted = {
@@ -227,6 +281,9 @@ class Directory:
                 return
         newer = self.remembered.get(key) if group in self._unconfirmed else None
         shape = self._shapes.get(key) or newer or ledger.shape
+        age = earliest(ledger.shape.age, self.remembered.get(key, shape).age)
+        if (age := earliest(age, shape.age)) != shape.age:
+            shape = attrs.evolve(shape, age=age)
         if (key[1], shape) != (ledger.identity, ledger.shape):
             ledger.is_loaded &= shape.is_named <= ledger.shape.is_named
             ledger.identity = key[1]
@@ -234,8 +291,9 @@ class Directory:
             ledger.is_changed = True
 
     def _add_ledgers(self, live: dict[Candidate, dict[Process, NodeId]], now: float) -> None:
-        # A ledger competes with those of its own priority and above, so that groups which are only
-        # remembered cannot crowd out live ones, and neither can crowd out declared ones.
+        # A ledger competes with those of its own priority and above, so that groups without
+        # replicas cannot crowd out live ones, and neither can crowd out declared ones. `retire`
+        # removes the excess.
         counts: Counter[tuple[_Priority, NodeId | None]] = Counter()
 
         def count(priority: _Priority, identity: NodeId, *, is_open: bool) -> None:
@@ -245,7 +303,7 @@ class Directory:
 
         for group in self.groups:
             ledger = group.ledger
-            priority = self._priority(ledger.name, ledger.identity, group not in self._unconfirmed)
+            priority = self._priority(ledger.name, ledger.identity, bool(self._replicas(group)))
             count(priority, ledger.identity, is_open=True)
         self.unknown = set()
         self.refused = set()
@@ -271,34 +329,72 @@ class Directory:
             if is_refused:
                 self.refused.add(key)
             elif key in shapes:
-                ledger = Ledger(handler, identity, shapes[key], self.lost)
+                shape = shapes[key]
+                age = earliest(shape.age, self.remembered.get(key, shape).age)
+                ledger = self._new_ledger(handler, identity, attrs.evolve(shape, age=age), now)
                 self.groups.append(KeptGroup(ledger, self._local_key, now))
                 by_name[name].append(self.groups[-1])
                 if key not in live:
                     self._unconfirmed.add(self.groups[-1])
+                    if key in self.described_at:
+                        self.groups[-1].seen_at = -inf  # it is as old as its notice
             else:
                 self.unknown.add(key)
 
-    def _priority(self, name: str, identity: NodeId, has_been_live: bool) -> _Priority:
+    def _priority(self, name: str, identity: NodeId, has_replicas: bool) -> _Priority:
         if self._declared_for(name, identity) is not None:
             return _Priority.DECLARED
-        return _Priority.LIVE if has_been_live else _Priority.REMEMBERED
+        return _Priority.LIVE if has_replicas else _Priority.REMEMBERED
 
-    def retire(self, now: float) -> Iterator[tuple[KeptGroup, int]]:
-        """Remove the groups that were replaced, or have had no replica for a day.
+    def retire(self, now: float) -> Iterator[tuple[KeptGroup, int, str]]:
+        """Remove the groups without replicas that have ended.
 
-        Yields each, with the number of its pending messages that no other group will handle.
+        Yields each, with the number of its jobs that no other group will handle, and the reason.
         """
         served = {each.ledger for each in self.groups if each.replicas and each.ledger.is_loaded}
         for group in [each for each in self.groups if not each.replicas]:
-            is_replaced = not served.isdisjoint(group.ledger.versions)
-            if group in self._unconfirmed and not self._is_remembered(group.ledger):
-                versions = group.ledger.versions
-                is_replaced |= any(self._is_remembered(each) for each in versions if each.is_loaded)
+            if reason := self._reason_to_end(group, served, now):
+                yield group, self.remove(group), reason
+        yield from self._remove_excess()
+
+    def _reason_to_end(self, group: KeptGroup, served: set[Ledger], now: float) -> str:
+        ledger = group.ledger
+        is_replaced = not served.isdisjoint(ledger.versions)
+        if group in self._unconfirmed and not self._is_remembered(ledger):
+            loaded = (each for each in ledger.versions if each.is_loaded)
+            is_replaced |= any(map(self._is_remembered, loaded))
+        if is_replaced:
+            return "has changed its topics"
+        if ledger.declared is not None:
             # Its marks are needed for as long as declared work waits.
-            is_owed = group.ledger.declared is not None and bool(group.ledger.declared.pending)
-            if is_replaced or (now - group.seen_at > MAX_BACKLOG_AGE_S and not is_owed):
-                yield group, self.remove(group)
+            kept_s = inf if ledger.declared.pending else MAX_KEPT_S
+        elif any(
+            subject_of(handler) == ledger.name and ledger.believes(identity, shape)
+            for (handler, identity), shape in self.retired.items()
+        ):
+            return "was retired by its own identity"
+        else:
+            kept_s = kept_for_s(ledger.shape.age, group.seen_at + self.unix_offset_s)
+        is_overdue = now > max(group.seen_at + kept_s, self.expires_from)
+        # Its notice would open it again, and finished jobs that are still retained would run again.
+        if is_overdue and not self._is_remembered(ledger):
+            return f"has had no replica for {(now - group.seen_at) / 60:,.0f} minutes"
+        return ""
+
+    def _remove_excess(self) -> Iterator[tuple[KeptGroup, int, str]]:
+        """Make room for the live groups, at the cost of those that have been gone longest."""
+        if len(self.groups) <= MAX_LEDGERS_PER_IDENTITY:
+            return
+        counts = Counter(each.ledger.identity for each in self.groups if not each.ledger.declared)
+        total = counts.total()
+        idle = (each for each in self.groups if not each.replicas)
+        for group in sorted(idle, key=lambda each: each.seen_at):
+            ledger = group.ledger
+            is_excess = counts[ledger.identity] > MAX_LEDGERS_PER_IDENTITY or total > MAX_LEDGERS
+            if is_excess and not (ledger.declared or ledger.versions):
+                counts[ledger.identity] -= 1
+                total -= 1
+                yield group, self.remove(group), "has no replica, and a live group needs its place"
 
     def _is_remembered(self, ledger: Ledger) -> bool:
         return (ledger.handler, ledger.identity) in self.remembered or any(
@@ -307,11 +403,22 @@ class Directory:
         )
 
     def remove(self, group: KeptGroup) -> int:
-        """Delete a ledger. Count and return the pending messages that no other version has."""
+        """Delete a ledger. Count and return the jobs that no other version takes over."""
         ledger = group.ledger
         self.groups.remove(group)
+        remaining = {each.ledger for each in self.groups}
+        ledger.versions = [each for each in ledger.versions if each in remaining]
         pending = list(ledger.pending.items())
-        return sum(ledger.give_up(stream, seqs.ranges(), "abandoned") for stream, seqs in pending)
+        count = sum(ledger.give_up(stream, seqs.ranges(), "abandoned") for stream, seqs in pending)
+        if not ledger.versions:
+            self.lost["abandoned"] += ledger.failed.size()
+            return count + ledger.failed.size()
+        heir = ledger.versions[0]
+        heir.is_changed = True
+        heir.failed.include(ledger.failed)
+        heir.unsettled.include(ledger.unsettled)
+        heir.confirmed.include(ledger.confirmed)
+        return count
 
     def remove_declared(self, name: str) -> int:
         """Delete a declared group, after its ledgers. Count and return its jobs."""

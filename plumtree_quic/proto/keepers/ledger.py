@@ -1,14 +1,15 @@
 """A keeper's record of what one durable group has done with its messages.
 
-Invariant: a retained message on the group's topics is pending until a replica reports it as done,
-or until it is counted in `lost`, by the last version of the ledger that has it. The messages
-themselves stay in the outbox, the store or the cache. The jobs of a declared group are never
-counted here: see declared.py.
+Invariant: a retained job of the group is pending until a replica reports it as done, or until it is
+counted in `lost`, by the last version of the ledger that has it. If this node has published a job
+that fails, the job is listed until it is retried, discarded or counted. The messages themselves
+stay in the outbox, the store or the cache. The jobs of a declared group are never counted here: see
+declared.py.
 """
 
 import sys
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
@@ -36,6 +37,23 @@ TopicIndex = SeqSets[tuple[Process, str | None]]
 
 
 @attrs.define(eq=False, repr=False)
+class Host:
+    """What all ledgers of a node share.
+
+    Attributes:
+        is_own: whether a stream was published from this node's outbox.
+        lists_failures: whether a stream's publisher is running, and lists its failed jobs.
+        may_read: whether the policy lets an identity read a topic.
+        taken: the jobs that a replica of any group has finished.
+    """
+
+    is_own: Callable[[Process], bool] = lambda _: False
+    lists_failures: Callable[[Process], bool] = lambda _: False
+    may_read: Callable[[NodeId, str], bool] = lambda *_: True
+    taken: SeqSets[Process] = attrs.field(factory=SeqSets)
+
+
+@attrs.define(eq=False, repr=False)
 class Ledger:
     """The position of the group that `identity` advertises as `handler`.
 
@@ -43,7 +61,14 @@ class Ledger:
         lost: the keeper's losses, by reason: "expired", "dropped" or "abandoned".
         done: the messages that replicas have finished, and those on other topics. Messages that
             expire here are not done, because another keeper may still have them.
-        dropped: those of `done` that were neither handled nor dead-lettered.
+        dropped: those of `done` that have failed.
+        dead_lettered: those of `dropped` whose letter was published.
+        failed: those of `dropped` that this node lists, unless they are declared.
+        unlogged: the jobs that have joined `failed` since the keeper last logged them.
+        unsettled: failed jobs that join `failed` unless one of the group's keepers has them.
+        skipped: messages on the group's topics that are not its jobs. Replicas are not told of
+            them, because a plain replica may have them in its backlog.
+        begins_at: until the first load, the Unix time in ms before which messages are skipped.
         untold: the part of its declared group's `untold` that none of its replicas has confirmed.
         marks: the messages that failed replicas may have started.
         versions: the ledgers of the same group with other topics. They share what is finished.
@@ -55,8 +80,11 @@ class Ledger:
         declared_by_publisher: messages whose signed bundle says that their publisher keeps them for
             this group. It lists those that fail, so they are not lost.
         has_keeper_with_publishers: whether a live named keeper declares the group with
-            `publishers`, and this node does not. That keeper reports failed jobs and the lack of
-            replicas.
+            `publishers`, and this node does not. That keeper reports the lack of replicas.
+        expects_keepers: whether the group names keepers, which are running or only briefly away.
+        is_plain: whether a default group has only plain replicas now, which get its new jobs.
+        has_had_jobs: whether this node may know of any job of the group.
+        has_unsaved_failures: whether a crash would turn failed jobs into pending ones.
         is_loaded: whether it includes the messages that were retained before it was opened.
         is_changed: whether it differs from its stored copy.
     """
@@ -65,9 +93,16 @@ class Ledger:
     identity: NodeId
     shape: Shape
     lost: Counter[str]
+    host: Host = attrs.field(factory=Host)
+    begins_at: int = 0
     pending: SeqSets[Process] = attrs.field(factory=SeqSets)
     done: SeqSets[Process] = attrs.field(factory=SeqSets)
     dropped: SeqSets[Process] = attrs.field(factory=SeqSets)
+    dead_lettered: SeqSets[Process] = attrs.field(factory=SeqSets)
+    failed: SeqSets[Process] = attrs.field(factory=SeqSets)
+    unlogged: SeqSets[Process] = attrs.field(factory=SeqSets)
+    unsettled: SeqSets[Process] = attrs.field(factory=SeqSets)
+    skipped: SeqSets[Process] = attrs.field(factory=SeqSets)
     untold: SeqSets[Process] = attrs.field(factory=SeqSets)
     marks: SeqSets[Mark] = attrs.field(factory=SeqSets)
     versions: Sequence["Ledger"] = ()
@@ -77,6 +112,10 @@ class Ledger:
     confirmed: SeqSets[Process] = attrs.field(factory=SeqSets)
     declared_by_publisher: SeqSets[Process] = attrs.field(factory=SeqSets)
     has_keeper_with_publishers: bool = False
+    expects_keepers: bool = False
+    is_plain: bool = False
+    has_had_jobs: bool = False
+    has_unsaved_failures: bool = False
     is_loaded: bool = False
     is_changed: bool = True
     _saved: SavedLedger | None = None
@@ -91,6 +130,23 @@ class Ledger:
     def name(self) -> str:
         """The name of the group."""
         return subject_of(self.handler)
+
+    @property
+    def saved_sets(self) -> Sequence[SeqSets[Process]]:
+        """The sets that are stored whole."""
+        failures = (self.dropped, self.dead_lettered, self.failed, self.unsettled)
+        return self.done, *failures, self.confirmed, self.skipped
+
+    def takes(self, topic: str) -> bool:
+        """Whether new messages on a topic are the group's jobs.
+
+        A default group's wildcard does not cover the private topics that its replicas may not read.
+        """
+        if not self.topics.find(topic) or self.is_plain:
+            return False
+        shape = self.shape
+        is_meant = shape.age is None or self.declared or shape.replicas or topic in shape.topics
+        return bool(is_meant) or self.host.may_read(self.identity, topic)
 
     def believes(self, identity: NodeId, shape: Shape | None) -> bool:
         """Whether an identity shares this position. Otherwise it could swallow messages."""
@@ -134,14 +190,42 @@ class Ledger:
             # `on_progress` keeps the others in step, so only a new ledger needs to copy from them.
             if is_adopted or not self.is_loaded:
                 self._copy_finished(stream, topic, ranges)
+            if not self.takes(topic):
+                self.skipped.add(stream, self.pending.missing(stream, ranges))
             if self.declared is not None:
                 owed = self.declared.owed(stream, ranges)
-                self.done.remove(stream, owed)
-                self.dropped.remove(stream, owed)
-            for span in ranges:
+                for sets in (self.done, self.dropped, self.dead_lettered, self.skipped):
+                    sets.remove(stream, owed)
+            self.touched.add(stream, self.skipped.inside(stream, ranges))
+            for span in self.skipped.missing(stream, ranges):
                 self.pending.add(stream, self.done[stream].missing(*span))
                 self.touched.add(stream, self.done[stream].within(*span))
+                self.has_had_jobs = True
             self.is_changed = True
+
+    def skip_earlier(self, index: TopicIndex) -> None:
+        """Note messages from before `begins_at`. Those of an earlier version stay jobs."""
+        for (stream, topic), seqs in index.items():
+            if topic is not None and self.topics.find(topic):
+                ranges = self.pending.missing(stream, seqs.ranges())
+                for other in self.versions:
+                    if other.topics.find(topic) and not other.begins_at:
+                        ranges = other.skipped.inside(stream, ranges)
+                self.skipped.add(stream, ranges)
+
+    def skip_pending(self) -> None:
+        """Leave the pending messages to the plain replicas that have taken the group over."""
+        for stream, seqs in list(self.pending.items()):
+            self.skipped.add(stream, ranges := seqs.ranges())
+            self._remove_pending(stream, ranges)
+
+    def unfinished(self, stream: Process, span: Range) -> list[Range]:
+        """Return the messages for which the group may still need this node's copy."""
+        if (done := self.done.get(stream)) is None:
+            ranges = [span]
+        elif not (ranges := done.missing(*span)):
+            return ranges
+        return self.confirmed.missing(stream, self.skipped.missing(stream, ranges))
 
     def _copy_finished(self, stream: Process, topic: str, ranges: Sequence[Range]) -> None:
         declared = self.declared
@@ -163,19 +247,72 @@ class Ledger:
         if stream not in self.pending:
             return
         done = self.pending.inside(stream, progress.done)
-        dropped = self.pending.inside(stream, progress.dropped)
-        if not self.has_keeper_with_publishers:
-            unlisted = self.declared_by_publisher.missing(stream, dropped)
-            self.lost["dropped"] += size_of(self._undeclared(stream, unlisted))
+        failures = sorted(progress.dropped + progress.dead_lettered)
+        dropped = self.pending.inside(stream, failures)
+        self._note_failures(stream, dropped, progress.dead_lettered)
         if done:
+            self.host.taken.add(stream, done)
             self.finish(stream, done, dropped)
         # The rest of the answer can be on topics that only another version has.
         self.done.add(stream, progress.done)
-        self.dropped.add(stream, progress.dropped)
+        self.dropped.add(stream, failures)
+        for each in (self, *self.versions):
+            each.dead_lettered.add(stream, progress.dead_lettered)
         for other in self.versions:
             other.finish(stream, done, dropped)
         if self.declared is not None:
             self.declared.finish(stream, done, dropped)
+            self.declared.note_dead_lettered(stream, progress.dead_lettered)
+
+    def _note_failures(
+        self, stream: Process, dropped: Sequence[Range], dead_lettered: Sequence[Range]
+    ) -> None:
+        """List or count the failed jobs that nobody else lists."""
+        unlisted = self._undeclared(stream, self.declared_by_publisher.missing(stream, dropped))
+        if not unlisted:
+            return
+        if self.host.is_own(stream):
+            self.has_unsaved_failures = True
+            for sets in (self.unsettled,) if self.expects_keepers else (self.failed, self.unlogged):
+                sets.add(stream, unlisted)
+        elif not (self.has_keeper_with_publishers or self.host.lists_failures(stream)):
+            letters = Intervals.of(dead_lettered)
+            self.lost["dropped"] += sum(size_of(letters.missing(*each)) for each in unlisted)
+
+    def fail(self, stream: Process, ranges: Sequence[Range]) -> list[Range]:
+        """List those of some pending jobs that only this ledger keeps, and return them."""
+        failed = list(self._undeclared(stream, self.pending.inside(stream, ranges)))
+        self.failed.add(stream, failed)
+        self.has_unsaved_failures |= bool(failed)
+        for each in (self, *self.versions):
+            each.finish(stream, failed, failed)
+        return failed
+
+    def settle(self, stream: Process, ranges: Sequence[Range]) -> None:
+        """List the unsettled jobs among these, because no keeper has them."""
+        settled = self.unsettled.inside(stream, ranges)
+        self.unsettled.remove(stream, settled)
+        for sets in (self.failed, self.unlogged):
+            sets.add(stream, settled)
+        self.is_changed |= bool(settled)
+
+    def clear_failed(self, stream: Process, ranges: Sequence[Range]) -> int:
+        """Remove failed jobs, and return how many of them were listed."""
+        listed = self.failed.inside(stream, ranges)
+        if cleared := listed + self.unsettled.inside(stream, ranges):
+            for sets in (self.failed, self.unlogged, self.unsettled):
+                sets.remove(stream, cleared)
+            self.touched.add(stream, cleared)
+            self.is_changed = True
+        return size_of(listed)
+
+    def confirm(self, stream: Process, ranges: Sequence[Range]) -> None:
+        """Note that a named keeper has these messages on its disk, and lists those that fail."""
+        if unfinished := self.done.missing(stream, ranges):
+            self.confirmed.add(stream, unfinished)
+            self.touched.add(stream, unfinished)
+            self.is_changed = True
+        self.clear_failed(stream, ranges)
 
     def finish(self, stream: Process, done: Sequence[Range], dropped: Sequence[Range]) -> None:
         """Note that messages need no further call. `dropped` are among `done`."""
@@ -218,6 +355,7 @@ class Ledger:
     def disown(self, stream: Process, ranges: Sequence[Range]) -> None:
         """Remove messages that another instance has adopted. Call this before loading."""
         self._remove_pending(stream, ranges)
+        self.clear_failed(stream, ranges)
         if self._saved is not None:
             self._saved = attrs.evolve(self._saved, unlisted_count=0)  # it may include them
 
@@ -244,17 +382,16 @@ class Ledger:
                 # A message must not leave `dropped` before it leaves `done`.
                 self.done.remove(stream, expired)
                 sets.remove(stream, expired)
+        if stream in self.dead_lettered:
+            lowest = self.dropped[stream].lowest if stream in self.dropped else 0
+            self.dead_lettered.remove(stream, [(1, lowest - 1 if lowest else sys.maxsize)])
 
     def compact(self, stream: Process, retained: Sequence[Intervals]) -> None:
         """Bound the sets while an old row in the outbox keeps `trim` from doing so."""
         range_count = len(self.done[stream]) + len(self.dropped.get(stream, ()))
-        if range_count <= MAX_RANGES + 3 * sum(each.size for each in retained):
-            return
-        gone = [(1, self.done[stream].highest)]
-        for seqs in retained:
-            gone = [part for each in gone for part in seqs.missing(*each)]
-        self.done.remove(stream, gone)
-        self.dropped.remove(stream, gone)
+        if gone := unretained(self.done[stream], retained, range_count):
+            for sets in (self.done, self.dropped, self.dead_lettered):
+                sets.remove(stream, gone)
 
     # --- crashes ----------------------------------------------------------------------------------
 
@@ -301,14 +438,19 @@ class Ledger:
     # --- storage ----------------------------------------------------------------------------------
 
     def save(
-        self, local_replica: Process | None, announced: MarkRanges, holder: Process | None = None
+        self,
+        local_replica: Process | None,
+        announced: MarkRanges,
+        holder: Process | None = None,
+        seen_at: int = 0,
     ) -> SavedLedger:
-        """Return the state to store, besides `done` and `dropped`.
+        """Return the state to store, besides `saved_sets`.
 
         `holder` is a replica that can run the pending messages while this keeper is down. If it is
         gone when the keeper returns, they count as taken over.
         """
         self.is_changed = False
+        self.has_unsaved_failures = False
         held: MarkRanges = tuple(
             (Mark(stream, holder, Suspicion.TAKEN_OVER), ((seqs.lowest, seqs.highest),))
             for stream, seqs in self.pending.items()
@@ -330,6 +472,8 @@ class Ledger:
             unlisted_count=self._saved.unlisted_count if self._saved else unlisted_count,
             marks=announced + self.worst_marks(held),
             local_replica=self._saved.local_replica if self._saved else local_replica,
+            seen_at=seen_at,
+            begins_at=self.begins_at,
         )
 
     @classmethod
@@ -341,8 +485,10 @@ class Ledger:
     ) -> "Ledger":
         """Reverse `save`. Add the retained messages next, and then call `finish_loading`."""
         ledger = cls(saved.handler, saved.identity, saved.shape, lost, saved=saved)
+        ledger.begins_at = saved.begins_at
+        ledger.has_had_jobs = True
         ledger.done.merge(saved.done)
-        for target, whole in zip((ledger.done, ledger.dropped), sets, strict=False):
+        for target, whole in zip(ledger.saved_sets, sets, strict=False):
             target.update(whole)
         ledger.pending.merge(saved.pending)
         ledger.marks.merge(saved.marks)
@@ -351,6 +497,8 @@ class Ledger:
     def finish_loading(self, local_epoch: int) -> None:
         """Note that all retained messages were added. The keeper's process has this epoch."""
         self.is_loaded = True
+        self.is_changed |= bool(self.begins_at)
+        self.begins_at = 0
         if (saved := self._saved) is None:
             return
         self._saved = None
@@ -366,6 +514,16 @@ class Ledger:
         self._finished.clear()
         if saved.local_replica is not None:
             self.on_crash(saved.local_replica, ())
+
+
+def unretained(seqs: Intervals, retained: Sequence[Intervals], range_count: int) -> list[Range]:
+    """Return the gaps in `retained` up to the end of a set, once it is worth removing them."""
+    if range_count <= MAX_RANGES + 3 * sum(each.size for each in retained):
+        return []
+    gone = [(1, seqs.highest)]
+    for kept in retained:
+        gone = [part for each in gone for part in kept.missing(*each)]
+    return gone
 
 
 # This is asked every second, and any member can send patterns that are slow to compile.

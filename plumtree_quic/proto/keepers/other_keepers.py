@@ -37,6 +37,10 @@ class OtherKeepers:
         """Return when a keeper was last asked, and has answered."""
         return self._claims[keeper][0] if keeper in self._claims else -inf
 
+    def has_answered_since(self, since: float) -> bool:
+        """Whether a keeper has answered a question from this time or later."""
+        return bool(self.claims(since))
+
     def claims(self, since: float = -inf) -> list[SeqSets[Process]]:
         """Return the claims that were asked for at this time or later."""
         return [held for asked_at, held in self._claims.values() if asked_at >= since]
@@ -48,25 +52,35 @@ class OtherKeepers:
 
 
 def answer_inquiry(
-    ledger: Ledger, inquiry: Inquiry, offerable: Callable[[Process], Intervals]
+    ledger: Ledger,
+    inquiry: Inquiry,
+    offerable: Callable[[Process], Intervals],
+    confirmable: Callable[[Process], Intervals] = lambda _: Intervals(),
 ) -> Iterator[Progress]:
-    """Yield the answer to each question. `offerable` returns what this keeper could still offer."""
+    """Yield the answer to each question.
+
+    The functions return what this keeper could still offer, and what it would confirm.
+    """
     max_ranges = MAX_RANGES // max(1, len(inquiry.questions))
     for stream, first, last in inquiry.questions:
         pending = ledger.pending.get(stream, Intervals())
         done = ledger.done.get(stream, Intervals())
         dropped = ledger.dropped.get(stream, Intervals())
         retained = offerable(stream)
-        end = min(
-            last, *(each.cutoff(first, max_ranges) for each in (pending, done, dropped, retained))
-        )
+        letters = ledger.dead_lettered.get(stream, Intervals())
+        kept = confirmable(stream)
+        sets = (pending, done, dropped, letters, retained, kept)
+        end = min(last, *(each.cutoff(first, max_ranges) for each in sets))
         finished = done.within(first, end)
         held = [span for each in pending.within(first, end) for span in retained.within(*each)]
+        failed = [span for each in finished for span in dropped.within(*each)]
         yield Progress(
             stream=stream,
             first=first,
             last=end,
             held=tuple(held),
             done=tuple(finished),
-            dropped=tuple(span for each in finished for span in dropped.within(*each)),
+            dropped=tuple(ledger.dead_lettered.missing(stream, failed)),
+            dead_lettered=tuple(ledger.dead_lettered.inside(stream, failed)),
+            kept=tuple(kept.within(first, end)),
         )

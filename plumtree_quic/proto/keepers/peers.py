@@ -45,7 +45,8 @@ def record_rows(
     streams = declared.seen.keys() | declared.versions.keys()
     changed = (each for each in streams if declared.versions.get(each, 0) >= since)
     for stream in sorted(each for each in changed if start is None or each >= start[0]):
-        sources = (declared.seen, declared.pending, declared.failed, declared.retried)
+        sources = [declared.seen, declared.pending, declared.failed, declared.retried]
+        sources += [declared.dead_lettered] if stream in declared.dead_lettered else []
         sets = [each.get(stream, Intervals()) for each in sources]
         first = start[1] if start is not None and stream == start[0] else 1
         while first <= LAST_SEQ:
@@ -96,6 +97,7 @@ class Peer:
         unclosed = Intervals.of(sorted((*row.pending, *failed)))
         closed = [part for each in row.seen for part in unclosed.missing(*each)]
         declared.merge(stream, closed, failed)
+        declared.note_dead_lettered(stream, row.dead_lettered)
         for sets in (self.lacking, self._retried):
             sets.remove(stream, [(row.first, row.last)])
         self.lacking.add(stream, declared.seen.missing(stream, sorted(row.pending + row.failed)))

@@ -1,0 +1,65 @@
+"""The pending and failed jobs that a node keeps under one group name, declared or not."""
+
+from collections.abc import Iterable, Sequence
+
+from plumtree_quic import structs
+from plumtree_quic.messages.groups import Process
+from plumtree_quic.messages.signed import Range
+from plumtree_quic.proto.groups.sets import SeqSets
+from plumtree_quic.proto.keepers.declared import DeclaredGroup
+from plumtree_quic.proto.keepers.ledger import Ledger
+
+
+@structs.frozen
+class GroupJobs:
+    """A view for the operator. If the group is declared, `ledgers` are those of its replicas."""
+
+    declared: DeclaredGroup | None
+    ledgers: Sequence[Ledger]
+
+    def pending(self) -> SeqSets[Process]:
+        """Return the jobs that wait or run, without those that are left to keepers."""
+        if self.declared is not None:
+            return self.declared.pending
+        pending: SeqSets[Process] = SeqSets()
+        for ledger in self.ledgers:
+            pending.merge(
+                (at, ledger.pending.outside(at, [ledger.confirmed])) for at in ledger.pending
+            )
+        return pending
+
+    def failed(self) -> SeqSets[Process]:
+        """Return the jobs that can be retried. Replicas can have more topics than are declared."""
+        declared = [self.declared.failed] if self.declared is not None else []
+        return _union(filter(None, [*declared, *(each.failed for each in self.ledgers)]))
+
+    def streams(self) -> set[Process]:
+        """Return the streams that the group is known to have had jobs from."""
+        known = [self.declared.seen] if self.declared is not None else []
+        known += [sets for each in self.ledgers for sets in (each.done, each.pending)]
+        return {stream for each in known for stream in each}
+
+    def has_topic(self, topic: str) -> bool:
+        """Whether a retry on this topic would be kept for the group."""
+        if self.declared is not None and self.declared.topics.find(topic):
+            return True
+        return any(each.topics.find(topic) for each in self.ledgers if each.failed)
+
+    def clear_failed(
+        self, stream: Process, ranges: Sequence[Range], *, is_retried: bool = False
+    ) -> None:
+        """Remove failed jobs, because they were published again or discarded."""
+        if self.declared is not None and (listed := self.declared.failed.inside(stream, ranges)):
+            self.declared.clear_failed(stream, listed, is_retried=is_retried)
+        for ledger in self.ledgers:
+            ledger.clear_failed(stream, ranges)
+
+
+def _union(sets: Iterable[SeqSets[Process]]) -> SeqSets[Process]:
+    first, *others = list(sets) or [SeqSets()]
+    if not others:
+        return first
+    union = first.clone()
+    for each in others:
+        union.include(each)
+    return union

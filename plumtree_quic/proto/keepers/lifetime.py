@@ -1,0 +1,25 @@
+"""How long a durable group is remembered after its last replica has gone.
+
+Nobody can tell an outage from a group that was abandoned. A default group is therefore kept for as
+long as it had existed, so that an experiment or a typo ends by itself.
+"""
+
+from plumtree_quic.messages.keepers import Age
+
+# Also how long the jobs of a group that is not declared wait, if there is room.
+MAX_KEPT_S = 14 * 86_400.0
+MIN_KEPT_S = 900.0
+
+
+def kept_for_s(age: Age | None, seen_at: float) -> float:
+    """Return how long a group is kept whose last replica was seen at this Unix time."""
+    if age is None:
+        return MAX_KEPT_S
+    return min(MAX_KEPT_S, max(MIN_KEPT_S, seen_at - age.started_at / 1000))
+
+
+def earliest(one: Age | None, other: Age | None) -> Age | None:
+    """Combine two accounts of one group's age. None, which has no limit, is the oldest."""
+    if one is None or other is None:
+        return None
+    return Age(min(one.started_at, other.started_at), min(one.changed_at, other.changed_at))
