@@ -56,7 +56,7 @@ async def serve(folder: Path, instance: str, seed: str, key_count: int) -> None:
         finished_at.append(time.monotonic())
 
     key = (lambda message: str(message.seq % key_count)) if key_count else None
-    node.subscriber("orders", work, group="billing", key=key)
+    node.subscriber("orders", work, group="billing", key=key, durable=False)
     await node.start()
     await node.ready(TIMEOUT_S)
     while await asyncio.to_thread(sys.stdin.readline):

@@ -58,7 +58,8 @@ AIOQUIC = {"ENGINE": "aioquic"}
 STORED = store("normal")
 MANUAL = {"ack": "manual", "name": "reader"}
 NOWAIT: dict[str, Any] = {"feature": "nowait", "style": "iterator", "window": 100}
-GROUP = {"group": "g", "concurrency": 10, "durable": False}
+GROUP = {"group": "g", "concurrency": 10}
+PLAIN = GROUP | {"durable": False}
 DURABLE = GROUP | {"durable": True}
 KEPT = {"feature": "kept", "options": DURABLE | {"keepers": "/node/keeper"}}
 BY_SEQ = {"concurrency": 10, "key": lambda message: str(message.id.seq % 100)}
@@ -109,6 +110,7 @@ ROWS = {
     "pub/headers": broadcast("nats/headers", feature="headers"),
     "pub/dataclass": broadcast("nats/pydantic", feature="dataclass"),
     "pub/pydantic": broadcast("nats/pydantic", feature="pydantic"),
+    "pub/beside-group": broadcast("pub/node", feature="beside-group"),
     "pub/private": broadcast("pub/node", feature="private"),
     "pub/private-mixed": broadcast("pub/node", feature="private-mixed", count=2),
     "pub/policy": broadcast("pub/node", feature="policy"),
@@ -169,7 +171,8 @@ ROWS = {
     "rpc/4MB-client": request("nats/rpc-4MB", size=4_000_000, window=0, caller="client"),
     # Queues. With keepers, the call waits for two of the three.
     "queue/one-worker": broadcast("nats/queue", options=GROUP),
-    "queue/plain": broadcast("nats/queue", workers=3, options=GROUP),
+    "queue/default": broadcast("nats/queue", workers=3, options=GROUP),
+    "queue/plain": broadcast("nats/queue", workers=3, options=PLAIN),
     "queue/def": broadcast("nats/queue", workers=3, options=GROUP, style="def"),
     "queue/key": broadcast("nats/queue", workers=3, options=GROUP | BY_SEQ),
     "queue/30-groups": broadcast(

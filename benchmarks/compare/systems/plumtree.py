@@ -65,8 +65,7 @@ class Member:
 
         if role == "replica":
             group = {"group": "workers", "replicas": "/node/replica*"}
-            if options.get("durable"):
-                group["durable"] = True
+            group["durable"] = options.get("durable", False)
             topics = ()
             if "copies" in options:
                 topics = (JOBS,)

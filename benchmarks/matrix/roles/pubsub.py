@@ -33,6 +33,8 @@ async def subscriber(run: Run) -> None:
             message.ack_nowait()
         run.arrived()
 
+    if row.feature == "beside-group":
+        node.subscriber("jobs", run.on_message, group="g")
     if row.feature == "subscriptions":
         for number in range(row.count):
             group = {"group": f"g{number}"} if "group" in row.options else {}

@@ -10,7 +10,6 @@ from math import inf
 import attrs
 
 from plumtree_quic import wire
-from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.driver.streams import Streams
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId
@@ -19,11 +18,7 @@ from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keys import KeyRef
 from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.node.keepers.outbox import Outbox
-from plumtree_quic.proto.broadcast import cache
-from plumtree_quic.proto.groups.forwarder import MAX_BACKLOG_AGE_S
 from plumtree_quic.proto.keepers.ledger import TopicIndex
-from plumtree_quic.proto.keepers.retention import Retention, Stamp
-from plumtree_quic.store import memory
 from plumtree_quic.store.contract import MessageStore, Page, StoredBundle
 
 READ_BYTES = 64 << 10
@@ -34,80 +29,33 @@ SCAN_MESSAGES = 1_000
 
 @attrs.define(eq=False, repr=False)
 class Archive:
-    """The retained messages. Call `count` for each new bundle, on any topic.
+    """The retained messages.
 
     Attributes:
-        outbox: the store's outbox, if it has one.
+        outbox: set once it is open.
         read_failed_at: when a read from the store last failed.
     """
 
     _streams: Streams
     _store: MessageStore | None
-    _config: PlumtreeConfig
     outbox: Outbox | None = None
     read_failed_at: float = -inf
-    _message_count: int = 0
-    _byte_count: int = 0
-    _overhead_bytes: int = attrs.field(init=False)
-    retention: Retention = attrs.field(init=False)
     # The messages that can be retained, and yet be useless to a replica: the large ones whose last
     # chunk came before another, and for each key and topic, the first and last private one.
     _large: set[tuple[Process, Range]] = attrs.field(factory=set)
     _private: dict[tuple[Process, bytes, str], Range] = attrs.field(factory=dict)
 
-    def __attrs_post_init__(self) -> None:
-        config = self._config
-        store = self._store
-        if store is None:
-            seconds = config.message_cache_ttl
-            limits = Stamp(seconds, config.message_cache_max_size or inf, cache.MAX_CACHE_BYTES)
-            self._overhead_bytes = cache.ENTRY_OVERHEAD_BYTES
-        else:
-            # These attributes are not required of a custom store.
-            max_messages = getattr(store, "messages_max", None)
-            max_messages = inf if max_messages is None else max_messages
-            limits = Stamp(store.retention_s, max_messages, getattr(store, "bytes_max", inf))
-            self._overhead_bytes = memory.ENTRY_OVERHEAD_BYTES
-        self.retention = Retention(limits._replace(seconds=min(limits.seconds, MAX_BACKLOG_AGE_S)))
-
     # --- age --------------------------------------------------------------------------------------
 
-    def count(self, bundle: Bundle, origin: NodeId) -> None:
-        """Note that a bundle has brought the older ones closer to eviction."""
-        # Without a store, a node keeps only its own messages, in its identity's share of the cache.
-        if self._store is None and not self._streams.has_local_identity(origin):
-            return
-        self._message_count += bundle.count
-        self._byte_count += len(bundle.raw) + self._overhead_bytes
-
-    def now(self) -> Stamp:
-        """Return the current stamp."""
-        return Stamp(time.time(), self._message_count, self._byte_count)
-
-    def _stamp_of(self, stored: StoredBundle, bytes_per_message: float) -> Stamp:
-        """Estimate the stamp of a bundle that has been retained for some time."""
-        later_count = self._store.head - stored.at if self._store and stored.at else 0
-        return Stamp(
-            seconds=stored.bundle.signed_at / 1000,
-            messages=self._message_count - later_count,
-            bytes=self._byte_count - later_count * bytes_per_message,
-        )
-
     def used(self, stream: Process, seq: int, *, counts_space: bool = True) -> float:
-        """Return the share of its time or space that a message has used, from 0 to 1."""
-        if self._store is None:
-            seconds = self.retention.limits.seconds
-            self.retention.limits = Stamp(seconds, *self._streams.cache_capacity())
-        share = self.retention.used(stream, seq, self.now())
-        if self.outbox is None:
-            return share
-        return min(share, self.outbox.used(stream, seq, counts_space=counts_space))
+        """See `Outbox.used`."""
+        assert self.outbox is not None
+        return self.outbox.used(stream, seq, counts_space=counts_space)
 
     def age_s(self, stream: Process, seq: int) -> float:
-        """Return the age of a message, or 0 if it is unknown."""
+        """Return the age of a message, or 0 if the outbox does not have it."""
         row = self.outbox and self.outbox.row(stream, seq)
-        since = row.signed_at / 1000 if row else self.retention.arrived_at(stream, seq)
-        return 0.0 if since is None else max(0.0, time.time() - since)
+        return max(0.0, time.time() - row.signed_at / 1000) if row else 0.0
 
     def trim(self) -> None:
         """Forget what is known of evicted messages."""
@@ -115,7 +63,6 @@ class Archive:
         def has_any(stream: Process, span: Range) -> bool:
             return self._held(stream).overlaps(*span) or self.retained(stream).overlaps(*span)
 
-        self.retention.trim(lambda stream: self.retained(stream).lowest)
         self._large = {each for each in self._large if has_any(*each)}
         self._private = {key: span for key, span in self._private.items() if has_any(key[0], span)}
 
@@ -146,8 +93,6 @@ class Archive:
     def available(self, stream: Process) -> Intervals:
         """Return a set that has those of the pending messages that can still be offered."""
         seqs = self.retained(stream)
-        if (first := self.retention.first_acceptable(stream, self.now())) > 1 and seqs:
-            seqs.remove(1, int(min(first - 1, seqs.highest)))
         if self.outbox is not None:
             self.outbox.add_available(stream, seqs)
         return seqs
@@ -189,15 +134,10 @@ class Archive:
                     index[stream, topic].add(seq, seq)
 
     async def scan(self, stream: Process, seqs: Intervals) -> AsyncIterator[list[StoredBundle]]:
-        """Like `read`, but in batches, and note how close the bundles are to eviction."""
-        stats = self._store.stats() if self._store and seqs else {}
-        bytes_per_message = stats.get("store_bytes", 0) / max(1, stats.get("store_messages", 0))
-        retained = self.retained(stream)
+        """Like `read`, but in batches."""
         batch = []
         count = 0
         async for stored in self.read(stream, seqs):
-            if retained.covers(stored.first, stored.first):
-                self.retention.note(stream, stored.first, self._stamp_of(stored, bytes_per_message))
             batch.append(stored)
             count += stored.bundle.count
             if count >= SCAN_MESSAGES:

@@ -221,24 +221,6 @@ async def test_messages_that_expire_while_their_keeper_is_down_are_counted(count
         assert +shop.losses == {"kept_expired": count}
 
 
-@virtual
-async def test_messages_that_replicas_would_reject_as_a_day_old_are_counted(monkeypatch):
-    for module in ("proto.keepers.retention", "node.keepers.archive", "node.keepers.keeper"):
-        monkeypatch.setattr(f"plumtree_quic.{module}.MAX_BACKLOG_AGE_S", 100.0)
-    async with cluster(1) as net:
-        shop = Shop(net)
-        await shop.open(store=MemoryStore(retention_s=1e5))
-        await shop.add()
-        await shop.stop()
-        await shop.publish(4)
-        await asyncio.sleep(60)
-        await shop.publish(3)
-        await asyncio.sleep(60)
-        await shop.add()
-        await asyncio.sleep(10)
-        assert (shop.missing, +shop.losses) == ([0, 1, 2, 3], {"kept_expired": 4})
-
-
 @pytest.mark.parametrize("first", ["keeper", "replicas"])
 @virtual
 async def test_graceful_stop_of_the_last_holder_reports_the_loss(first):

@@ -322,21 +322,6 @@ async def test_keeper_offers_a_bundle_that_it_rejects_in_part():
 
 
 @pytest.mark.slow
-@virtual
-async def test_keeper_counts_the_bundle_toward_the_limits_of_its_store():
-    async with cluster(0) as net:
-        shop = Shop(net, keepers="/node/keeper")
-        keeper = shop.node("keeper", store=MemoryStore(), rejected=[b"bad"])
-        await keeper.start()
-        batching(await shop.open(store=None))
-        await shop.add(1)
-        await asyncio.sleep(10)
-        await shop.web.broadcast_many(BUNDLE, "other")
-        await asyncio.sleep(1)
-        archive = keeper._lifecycle.groups.discovery.keeper._archive
-        assert archive.now().messages == keeper.stats()["store_messages"] == len(BUNDLE)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("topic", ["orders", "legacy"])
 @virtual
