@@ -23,7 +23,7 @@ from plumtree_quic import GiveUp, Node
 node = Node.from_env()
 
 
-@node.subscriber("charges", group="billing", durable=True, keepers="/node/keeper")
+@node.subscriber("charges", group="billing", keepers="/node/keeper")
 async def bill(message):
     raise GiveUp
 

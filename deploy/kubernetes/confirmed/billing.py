@@ -9,9 +9,7 @@ KEEPERS = f"/{os.environ['POD_NAMESPACE']}/node/keeper"
 node = Node.from_env()
 
 
-@node.subscriber(
-    "charges", group="billing", durable=True, keepers=KEEPERS, concurrency=10, retries=5, timeout=15
-)
+@node.subscriber("charges", group="billing", keepers=KEEPERS, concurrency=10, retries=5, timeout=15)
 async def bill(message: Message) -> None:
     """Bill one order. A charge can arrive twice, so real billing must be idempotent."""
     print("billed", message.payload.decode(), flush=True)

@@ -9,7 +9,7 @@ node = Node.from_env()
 KEEPERS = ["/*/node/keeper", "/*/node/plumtree-*"]
 
 
-@node.subscriber("charges", group="billing", durable=True, keepers=KEEPERS, retries=3, timeout=30)
+@node.subscriber("charges", group="billing", keepers=KEEPERS, retries=3, timeout=30)
 async def bill(message: Message) -> None:
     """Handle one charge. A crash can repeat a call, so real work must be idempotent."""
     print("billed", message.payload, flush=True)
