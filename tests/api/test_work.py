@@ -24,6 +24,8 @@ from plumtree_quic import (
 )
 from plumtree_quic.api import retries
 from plumtree_quic.api.dead_letters import dead_letter_headers
+from plumtree_quic.api.subscribe import SubscribeOptions
+from plumtree_quic.api.work import WorkOptions
 from plumtree_quic.testing import cluster, fake_nodes
 from plumtree_quic.typed import typed
 from tests.rigs import clients
@@ -292,3 +294,51 @@ async def test_subscriber_can_stop_its_own_node(options):
 async def test_invalid_options_are_rejected_at_registration(options):
     with pytest.raises(ConfigError, match=next(iter(options)) if len(options) == 1 else None):
         fake_nodes(1)[0].subscriber("orders", **options)
+
+
+def parse(topic="orders", **options):
+    unset = dict.fromkeys(("key", "timeout", "dead_letter", "group"))
+    subscribe = SubscribeOptions.parse(
+        topic=topic, own=False, order=None, since=None, ack="auto", name=None
+    )
+    return WorkOptions.parse(subscribe, concurrency=1, retries=0, **unset | options)
+
+
+@pytest.mark.parametrize(
+    ("options", "is_durable", "is_default"),
+    [
+        ({}, False, False),
+        ({"durable": False}, False, False),
+        ({"group": "g"}, True, True),
+        ({"group": "g", "replicas": "/node/*"}, True, True),
+        ({"group": "g", "durable": False}, False, False),
+        ({"group": "g", "durable": True}, True, False),
+        ({"group": "g", "keepers": "/node/keeper"}, True, False),
+    ],
+    ids=str,
+)
+def test_group_is_durable_unless_it_opts_out(options, is_durable, is_default):
+    work = parse(**options)
+    assert (work.is_durable_group, work.is_default_group) == (is_durable, is_default)
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ({"durable": True}, "durable requires group"),
+        ({"keepers": "/node/keeper"}, "keepers requires group"),
+        ({"group": "g", "durable": False, "keepers": "/node/keeper"}, "with durable=False"),
+        ({"group": "g", "durable": 0}, "True or False"),
+    ],
+)
+def test_invalid_durability_is_rejected(options, error):
+    with pytest.raises(ConfigError, match=error):
+        parse(**options)
+
+
+def test_only_a_plain_group_may_have_more_topics_than_a_notice_holds():
+    topics = [f"orders.{number}" for number in range(200)]
+    options = {"group": "g", "replicas": [f"/node/{number}" for number in range(100)]}
+    with pytest.raises(ConfigError, match="or pass durable=False"):
+        parse(topics, **options)
+    assert parse(topics, durable=False, **options).group == "g"

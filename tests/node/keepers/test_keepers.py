@@ -427,7 +427,8 @@ async def test_converged_waits_for_a_recovery():
     [
         ({"durable": True}, "durable requires group"),
         ({"group": "g", "durable": "yes"}, "True or False"),
-        ({"group": "g", "keepers": "/node/a"}, "keepers requires durable"),
+        ({"keepers": "/node/a"}, "keepers requires group"),
+        ({"group": "g", "durable": False, "keepers": "/node/a"}, "combined with durable=False"),
         ({"group": "g", "durable": True, "keepers": "archive"}, "identity patterns"),
         ({"group": "g", "durable": True, "replicas": ["/a"] * 256}, "limited to 256"),
     ],

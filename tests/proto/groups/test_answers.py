@@ -159,6 +159,45 @@ def test_other_replicas_learn_exactly_which_messages_were_dropped(loses_reports)
         assert state.dropped.ranges() == [(seq, seq) for seq in range(3, count + 1, 3)]
 
 
+@pytest.mark.parametrize("loses_reports", [False, True])
+def test_other_replicas_learn_exactly_which_messages_were_dead_lettered(loses_reports):
+    count = 3 * MAX_REPORT_RANGES
+    replicas = pair(count)
+    for entry in list(replicas[A].backlog.entries):
+        entry.is_dead_lettered = entry.seq % 2 == 1
+        entry.is_dropped = entry.seq % 8 == 0
+        replicas[A]._mark_done(entry, 1.0)
+    for step in range(40):
+        exchange(replicas, 1.5 + step / 2, lambda each: loses_reports and each.counter % 3 == 0)
+    state = replicas[B].backlog.streams[STREAM]
+    assert state.done.ranges() == [(1, count)]
+    assert state.dead_lettered.ranges() == [(seq, seq) for seq in range(1, count + 1, 2)]
+    assert state.dropped.ranges() == [(seq, seq) for seq in range(8, count + 1, 8)]
+    assert progress_of(replicas[B], 4).dead_lettered == ((1, 1), (3, 3))
+
+
+def test_late_dead_letter_does_not_replace_a_success():
+    replicas = pair(2)
+    replicas[B]._mark_done(next(iter(replicas[B].backlog.entries)), 1.0)
+    for entry in list(replicas[A].backlog.entries):
+        entry.is_dead_lettered = True
+        replicas[A]._mark_done(entry, 1.0)
+    exchange(replicas, 1.5)
+    assert progress_of(replicas[B], 2).dead_lettered == ((2, 2),)
+
+
+def test_oldest_dead_lettered_messages_count_as_dropped_beyond_the_limit():
+    target = alone()
+    target.receive(parcel(1, 10), 0.0)
+    for entry in list(target.backlog.entries):
+        entry.is_dead_lettered = entry.seq % 2 == 1
+        target._mark_done(entry, 1.0)
+    target.backlog.trim_dropped(3)
+    progress = progress_of(target, 10)
+    assert progress.dropped == ((1, 1), (3, 3))
+    assert progress.dead_lettered == ((5, 5), (7, 7), (9, 9))
+
+
 @pytest.mark.slow
 def test_durable_group_lists_every_failure_of_a_full_backlog():
     target = Replica(Members(A), 1, 30_000, 1 << 20, 100.0, is_durable=True)
@@ -268,7 +307,8 @@ def test_keeper_tells_a_replica_what_its_predecessors_have_dropped():
     Answers(target, 1).apply(API, answers.restrict(offer, lambda stream: False), 1.0)
     assert progress_of(target, 9).done == ()
     Answers(target, 1).apply(API, offer, 1.0)
-    assert progress_of(target, 9)[-2:] == (((1, 3),), ((2, 3),))
+    progress = progress_of(target, 9)
+    assert (progress.done, progress.dropped) == (((1, 3),), ((2, 3),))
 
 
 def test_keeper_does_not_drop_a_message_that_may_be_running_again():
@@ -276,4 +316,5 @@ def test_keeper_does_not_drop_a_message_that_may_be_running_again():
     target.is_ready = True
     target.receive(parcel(1, 1), 1.0)
     Answers(target, 1).apply(API, Offer(receiver_epoch=1, dropped=((STREAM, ((1, 2),)),)), 1.0)
-    assert progress_of(target, 9)[-2:] == (((2, 2),), ((2, 2),))
+    progress = progress_of(target, 9)
+    assert (progress.done, progress.dropped) == (((2, 2),), ((2, 2),))

@@ -5,8 +5,10 @@ import random
 import pytest
 
 from plumtree_quic.intervals import BundleIndex, Intervals
+from plumtree_quic.messages.groups import MAX_REPORT_RANGES
 from plumtree_quic.proto.groups import schedule
 from plumtree_quic.proto.groups.backlog import Backlog, Entry, Parcel
+from plumtree_quic.proto.groups.sets import SeqSets
 
 STREAM = (bytes(16), 1)
 
@@ -14,6 +16,15 @@ STREAM = (bytes(16), 1)
 def parcel(first, last, seqs):
     entries = {seq: Entry(STREAM, seq, "orders", b"%d" % seq, 1, None, 0.0) for seq in seqs}
     return Parcel(STREAM, first, last, (), entries, 0.0)
+
+
+def messages_in(rows):
+    return {
+        (stream, seq)
+        for stream, ranges in rows
+        for first, last in ranges
+        for seq in range(first, last + 1)
+    }
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -37,6 +48,34 @@ def test_results_remove_exactly_their_messages(seed):
         assert state.done.ranges() == Intervals.of((seq, seq) for seq in done).ranges()
         assert state.received.size == len(done | pending)
     assert (backlog.size, state.parcels.snapshot()) == (0, [])
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_each_report_has_the_failures_among_its_own_results(seed):
+    rng = random.Random(seed)
+    backlog = Backlog()
+    queue = SeqSets()
+    expected = {}
+    for epoch in range(1, 4):
+        stream = (bytes(16), epoch)
+        weights = [rng.choice([0, 1, 5]), rng.choice([0, 1, 5]), 1]
+        outcomes = rng.choices(["dropped", "dead_lettered", "done"], weights, k=2_000)
+        for seq, outcome in enumerate(outcomes, 1):
+            getattr(backlog.streams[stream], outcome).add(seq, seq)
+            expected[stream, seq] = outcome
+        queue[stream].add(1, len(outcomes))
+    reported = {}
+    while queue:
+        results = backlog.pop_results(queue, MAX_REPORT_RANGES)
+        done = messages_in(results.done)
+        assert done
+        assert done.isdisjoint(reported)
+        failures = results.dropped + results.dead_lettered
+        assert sum(len(ranges) for _, ranges in failures) <= MAX_REPORT_RANGES
+        assert messages_in(failures) <= done
+        for outcome, rows in results._asdict().items():
+            reported |= dict.fromkeys(messages_in(rows), outcome)
+    assert reported == expected
 
 
 def test_scattered_results_look_up_their_parcel_once(monkeypatch):

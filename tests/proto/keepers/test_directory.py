@@ -11,11 +11,18 @@ from plumtree_quic.messages.groups import Mark, Suspicion
 from plumtree_quic.messages.keepers import Answer, Declaration, Progress, Shape
 from plumtree_quic.proto.groups.sets import SeqSets
 from plumtree_quic.proto.keepers import kept_group, ledger
-from plumtree_quic.proto.keepers.directory import MAX_LEDGERS_PER_IDENTITY, Directory
+from plumtree_quic.proto.keepers.directory import Directory
 from plumtree_quic.proto.keepers.ledger import Ledger
 
 HANDLER = "keep:g:00000000"
 STREAM = (b"web", 1)
+MAX_LEDGERS_PER_IDENTITY = 16
+
+
+@pytest.fixture(autouse=True)
+def low_limit(monkeypatch):
+    name = "plumtree_quic.proto.keepers.directory.MAX_LEDGERS_PER_IDENTITY"
+    monkeypatch.setattr(name, MAX_LEDGERS_PER_IDENTITY)
 
 
 def process_of(name, epoch=1):
