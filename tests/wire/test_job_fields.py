@@ -43,14 +43,17 @@ def as_sets(rows):
     return [{STREAM: Intervals.of(ranges)} for ranges in rows]
 
 
+def as_ranges(sets):
+    return [each.get(STREAM, Intervals()).ranges() for each in sets]
+
+
 def read_ledger(data):
-    sets = keepers.read_ledger_sets(data)
-    return keepers.read_ledger(data), [each[STREAM].ranges() for each in sets]
+    return keepers.read_ledger(data), as_ranges(keepers.read_ledger_sets(data))
 
 
 def read_declared(data):
     declaration, _, sets, _ = outbox.read_declared(data)
-    return declaration, [each[STREAM].ranges() for each in sets]
+    return declaration, as_ranges(sets)
 
 
 EXAMPLES = {
