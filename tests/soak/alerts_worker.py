@@ -97,9 +97,7 @@ def main(role, rate):
             node.run(check_out(node, float(rate)))
         case "shipper":
 
-            @node.subscriber(
-                "parcels", group="shipping", durable=True, keepers=KEEPER, concurrency=1
-            )
+            @node.subscriber("parcels", group="shipping", keepers=KEEPER, concurrency=1)
             async def ship(message):
                 await asyncio.sleep(1 / (SHIPPING_SPEED * float(rate)))
 

@@ -16,7 +16,7 @@ def main():
     node = Node.from_env()
     with Path("billed").open("ab", buffering=0) as billed:
 
-        @node.subscriber("charges", group="billing", durable=True, concurrency=8)
+        @node.subscriber("charges", group="billing", concurrency=8)
         async def bill(message):
             await asyncio.sleep(WORK_S)
             number = int(message.payload.split()[-1])

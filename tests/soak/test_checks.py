@@ -901,18 +901,22 @@ def durable(features=""):
     return Story(f"groups durable {features}", "worker#1", "worker#2", "archive")
 
 
+@pytest.mark.parametrize("features", ["", "stores", "declared", "expiry"])
 @pytest.mark.parametrize("is_graceful", [True, False])
-def test_blackout_within_the_retention_loses_nothing(is_graceful):
-    story = durable()
+def test_blackout_loses_no_job_of_a_running_publisher(features, is_graceful):
+    story = durable(features)
     sent = story.publish(5.0)
-    story.black_out(10.0, 100.0, is_graceful=is_graceful)
-    assert story.violated == ["no loss"]
-    story.call("worker#2", sent, 101.0)
+    back_at = 30 * 3_600.0
+    story.black_out(10.0, back_at, is_graceful=is_graceful)
+    story["api-1"].losses.append((back_at, "kept_expired", 1))
+    assert story.violated == ["reports are true", "jobs are kept"]
+    story["api-1"].losses.clear()
+    story.call("worker#2", sent, back_at + 1.0)
     assert story.violated == []
 
 
-def test_message_that_expires_in_a_blackout_is_reported_by_its_own_keeper():
-    story = durable()
+def test_job_that_expires_in_a_store_with_a_short_retention_is_reported_by_its_own_keeper():
+    story = durable("stores expiry")
     story.publish(5.0)
     story.black_out(10.0, 200.0)
     assert story.violated == ["losses are reported"]
@@ -926,8 +930,8 @@ def test_message_that_expires_in_a_blackout_is_reported_by_its_own_keeper():
     ("features", "is_graceful", "violated"),
     [
         ("", False, []),
-        ("", True, ["losses are reported"]),
-        ("stores", False, ["no loss"]),
+        ("", True, ["losses are reported", "exits with jobs raise"]),
+        ("stores", False, ["jobs are kept"]),
         ("keeper", False, ["no loss"]),
     ],
 )
@@ -943,34 +947,57 @@ def test_publisher_that_ends_in_a_blackout_loses_only_what_no_store_has(
 
 
 @pytest.mark.parametrize(
-    ("features", "hours", "violated"),
+    ("error", "is_reported", "violated"),
     [
-        ("stores", 23, ["no loss", "reports are true"]),
-        ("stores", 25, []),
-        ("declared", 25, ["reports are true", "declared work is kept"]),
+        (f"1 of group '{GROUP}'", True, []),
+        ("", True, ["exits with jobs raise"]),
+        ("1 of another group", True, ["exit errors are true"]),
+        (f"1 of group '{GROUP}'", False, ["losses are reported", "exit errors are true"]),
     ],
 )
-def test_store_keeps_a_job_for_a_day_or_until_it_is_done(features, hours, violated):
-    story = durable(features)
+def test_exit_with_a_job_that_nobody_has_raises_and_reports(error, is_reported, violated):
+    story = durable()
+    story.publish(1.0).topic = "news"
     story.publish(15.0)
-    story.black_out(10.0, hours * 3_600.0)
-    story["api-1"].losses.append((hours * 3_600.0, "kept_expired", 1))
+    story.black_out(10.0, 40.0)
+    story.end("api-1", 25.0, is_graceful=True)
+    story["api-1"].exit_error = error
+    if is_reported:
+        story["api-1"].losses.append((25.5, "kept_abandoned", 1))
     assert story.violated == violated
 
 
 @pytest.mark.parametrize(
-    ("witness_since", "violated"),
-    [(0.0, ["losses are reported", "stranded jobs degrade"]), (15.0, [])],
+    ("features", "witness_since", "violated"),
+    [
+        ("", 0.0, ["jobs are kept", "stranded jobs degrade"]),
+        ("", 15.0, []),
+        ("explicit", 0.0, ["jobs are kept", "stranded jobs degrade"]),
+        ("explicit", 15.0, []),
+    ],
 )
 def test_new_publisher_loses_work_silently_only_if_nobody_remembers_the_group(
-    witness_since, violated
+    features, witness_since, violated
 ):
-    story = Story("groups durable", "worker#1", "worker#2", "witness")
+    story = Story(f"groups durable {features}", "worker#1", "worker#2", "witness")
     story["witness"].started_at = story["witness"].ready_at = witness_since
     story.black_out(10.0, 200.0)
     story["api-1"].started_at = story["api-1"].ready_at = 20.0
     story.call("witness", story.publish(21.0), 21.0)
     story.history.health.append(HealthSample(story["api-1"], 40.0, (), is_final=False))
+    assert story.violated == violated
+
+
+@pytest.mark.parametrize(
+    ("features", "violated"),
+    [("", []), ("explicit", ["jobs are kept"]), ("stores", ["jobs are kept"])],
+)
+def test_only_a_forgotten_default_group_skips_what_precedes_its_start(features, violated):
+    story = Story(f"groups durable {features}", "worker#1", "worker#2", "witness")
+    story.black_out(10.0, 30.0)
+    for name in ("witness", "api-1"):
+        story[name].started_at = story[name].ready_at = 20.0
+    story.call("witness", story.publish(21.0), 21.0)
     assert story.violated == violated
 
 
@@ -1128,12 +1155,12 @@ def test_no_fault_excuses_the_loss_of_a_declared_job(is_graceful):
     story.publish(5.0)
     story.black_out(10.0, 400.0, is_graceful=is_graceful)
     story.end("api-1", 5.1, is_graceful=is_graceful, back_at=300.0)
-    assert story.violated == ["declared work is kept"]
+    assert story.violated == ["jobs are kept"]
 
 
 @pytest.mark.parametrize(
     ("called_at", "violated"),
-    [(None, ["declared work is kept"]), (40.0, []), (50.0, ["waits are bounded"])],
+    [(None, ["jobs are kept"]), (40.0, []), (50.0, ["waits are bounded"])],
 )
 def test_sibling_adopts_a_job_after_10_s(called_at, violated):
     story = Story("groups durable declared adoption", "worker#1", "worker#2", *INSTANCES)
@@ -1148,8 +1175,8 @@ def test_sibling_adopts_a_job_after_10_s(called_at, violated):
 class FailedJob(Story):
     """A job has failed at 2 s."""
 
-    def __init__(self):
-        super().__init__("groups durable declared failed_jobs", "worker#1")
+    def __init__(self, features="declared"):
+        super().__init__(f"groups durable failed_jobs {features}", "worker#1")
         self.job = self.publish(1.0, is_buggy=True)
         self.call("worker#1", self.job, 1.0, "failed")
 
@@ -1161,9 +1188,10 @@ class FailedJob(Story):
         self.history.resolutions.append(resolution)
 
 
-def test_failed_job_is_listed_until_it_is_resolved():
-    story = FailedJob()
-    assert story.violated == ["declared work is kept"]
+@pytest.mark.parametrize("features", ["", "stores", "declared"])
+def test_failed_job_is_listed_until_it_is_resolved(features):
+    story = FailedJob(features)
+    assert story.violated == ["jobs are kept"]
     story.resolve(30.0)
     story.list(10.0)
     story.list(29.0, story.job)
@@ -1214,8 +1242,9 @@ def test_job_that_succeeds_is_never_listed():
     assert story.violated == ["listed jobs have failed"]
 
 
-def test_only_the_replica_reports_a_declared_job_that_fails():
-    story = FailedJob()
+@pytest.mark.parametrize("features", ["", "stores", "declared"])
+def test_running_publisher_does_not_report_a_failed_job_as_lost(features):
+    story = FailedJob(features)
     story.resolve(5.0)
     story["worker#1"].losses.append((3.0, "messages_failed", 1))
     assert story.violated == []
@@ -1232,6 +1261,45 @@ def test_failed_job_degrades_health():
     assert story.violated == ["failed jobs degrade"]
 
 
+@pytest.mark.parametrize(
+    ("features", "at", "violated"),
+    [
+        ("", 50.0, ["failed jobs degrade"]),
+        ("", 70.0, []),
+        ("declared", 70.0, ["failed jobs degrade"]),
+    ],
+)
+def test_failed_job_degrades_health_for_a_minute_unless_it_is_declared(features, at, violated):
+    story = FailedJob(features)
+    story.resolve(80.0)
+    story.list(3.0, story.job)
+    story.list(at, story.job, reasons=())
+    assert story.violated == violated
+
+
+@pytest.mark.parametrize(
+    ("features", "is_graceful", "violated"),
+    [("", False, []), ("", True, ["losses are reported"]), ("stores", False, ["jobs are kept"])],
+)
+def test_failed_job_ends_unreported_only_in_a_crash_without_a_disk(features, is_graceful, violated):
+    story = FailedJob(features)
+    story.end("api-1", 30.0, is_graceful=is_graceful, back_at=31.0)
+    assert story.violated == violated
+
+
+def test_dead_lettered_job_is_listed_and_reported_only_when_its_publisher_exits():
+    story = Story("groups durable dead_letters", "worker#1")
+    sent = story.publish(1.0, failures=ALWAYS)
+    story.call("worker#1", sent, 1.0, "failed")
+    story.history.dead_letters[GROUP, sent.number] = "ConnectionError"
+    story.history.listings.append(Listing(story["api-1"], 20.0, []))
+    story["api-1"].losses.append((30.5, "kept_dropped", 1))
+    assert story.violated == ["reports are true", "failed jobs are listed"]
+    story.history.listings[0].jobs.append(sent)
+    story.end("api-1", 30.0, is_graceful=True)
+    assert story.violated == []
+
+
 @pytest.mark.parametrize(("resolved_at", "violated"), [(101.0, []), (90.0, ["health returns"])])
 def test_health_returns_once_failed_jobs_are_resolved(resolved_at, violated):
     story = FailedJob()
@@ -1245,7 +1313,7 @@ def test_interrupted_retry_must_still_run_and_only_in_its_group():
     story.resolve(5.0, ended_at=inf, is_retry=True)
     retry = story.publish(5.0, original=story.job)
     retry.accepted_at = inf
-    assert story.violated == ["declared work is kept"]
+    assert story.violated == ["jobs are kept"]
     story.call("worker#1", retry, 6.0)
     story.history.other_group.append(story.job)
     assert story.violated == []
@@ -1362,6 +1430,19 @@ def test_only_an_unconfirmed_job_may_be_lost_with_its_publisher(copies, outcome)
     assert copies.violated == (["confirmed jobs are kept"] if outcome == "ok" else [])
 
 
+def test_unconfirmed_job_of_a_running_publisher_must_run(copies):
+    confirm(copies, copies.publish(1.0), "waiting")
+    assert copies.violated == ["jobs are kept"]
+
+
+def test_publisher_does_not_list_a_confirmed_job(copies):
+    sent = copies.publish(1.0, is_buggy=True)
+    copies.history.kept_by[sent] = Confirmation(sent, 10.0, "ok", was_held=True, ended_at=1.5)
+    copies.call("worker#1", sent, 1.0, "failed")
+    copies.history.listings.append(Listing(copies["api-1"], 5.0, [sent]))
+    assert copies.violated == ["confirmed jobs are kept", "only keepers list confirmed jobs"]
+
+
 def test_confirmed_job_that_failed_must_be_listed_by_a_running_keeper(copies):
     sent = confirm(copies, copies.publish(1.0, is_buggy=True))
     copies.call("worker#1", sent, 1.0, "failed")
@@ -1427,7 +1508,7 @@ def test_kept_by_may_fail_only_if_two_keepers_are_away(copies, count):
 
 @pytest.mark.parametrize("count", [2, 3])
 @pytest.mark.parametrize("alarm", ["kept_expired", "group_dropped_abandoned", "health"])
-def test_confirmed_job_raises_an_alarm_only_if_all_keepers_are_away(copies, alarm, count):
+def test_only_a_replica_that_sees_no_keeper_reports_a_confirmed_job(copies, alarm, count):
     copies.call("worker#1", confirm(copies, copies.publish(1.0)), 2.0)
     for name in KEEPERS[:count]:
         copies.end(name, 20.0, is_graceful=False)
@@ -1436,7 +1517,7 @@ def test_confirmed_job_raises_an_alarm_only_if_all_keepers_are_away(copies, alar
         copies.history.health.append(HealthSample(copies["api-1"], 30.0, reasons, is_final=False))
     else:
         copies["api-1" if alarm == "kept_expired" else "worker#1"].losses.append((30.0, alarm, 1))
-    assert len(copies.violated) == (count < 3)
+    assert len(copies.violated) == (count < 3 or alarm != "group_dropped_abandoned")
 
 
 def hang(story, name, began_at, ended_at):

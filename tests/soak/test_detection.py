@@ -66,7 +66,7 @@ def outbox_without_rows(disk):
     return MemoryStore.recover_outbox(disk)._replace(rows=[])
 
 
-UNKEPT = {"declared work is kept", "reports are true"}
+UNKEPT = {"jobs are kept", "reports are true"}
 # The report of a loss that no fault explains is a violation too.
 REPORTED_LOSS = {"no loss", "reports are true"}
 # For each scenario: a replacement that disables a mechanism, and the invariants that then break.
@@ -83,7 +83,7 @@ MECHANISMS = {
     "large_in_transit": ((horizon, "Horizon", empty_horizon), {"FIFO order"}),
     "publish_while_draining": ((group, "FINAL_ERRORS", BaseException), REPORTED_LOSS),
     "down_for_days": ((Disk, "recover_outbox", outbox_without_rows), UNKEPT),
-    "fewer_instances": ((adoption, "ADOPTION_DELAY_S", inf), {"declared work is kept"}),
+    "fewer_instances": ((adoption, "ADOPTION_DELAY_S", inf), {"jobs are kept"}),
     "slow_readers": (
         (Handover, "_fetchable_backlogs", lambda _: []),
         {*REPORTED_LOSS, "backlogs are resumed"},
@@ -182,7 +182,7 @@ def test_keeper_that_does_not_offer_is_noticed(monkeypatch, impatient, name):
 
 @pytest.mark.parametrize(
     ("feature", "invariant"),
-    [("declared", "declared work is kept"), ("copies", "confirmed jobs are kept")],
+    [("declared", "jobs are kept"), ("copies", "confirmed jobs are kept")],
 )
 def test_cancellation_that_closes_an_unnamed_job_is_noticed(
     monkeypatch, impatient, feature, invariant

@@ -23,9 +23,12 @@ def test_graceful_plans_have_every_routine_feature_and_no_fault():
     assert {name for plan in plans for name in plan.features} == FEATURES.keys() - set(FAULTS)
 
 
-def test_graceful_plan_stops_all_replicas_with_an_old_backlog_only_if_stores_keep_it():
-    plans = [make_plan(seed, ["durable", "old_backlog"], is_graceful=True) for seed in range(30)]
-    assert {plan.has_store("api-1") for plan in plans if "all_stop" in plan} == {True}
+def test_most_seeds_have_a_default_group_and_some_have_each_other_kind():
+    plans = [make_plan(seed) for seed in range(40)]
+    assert sum(plan.has_default_group for plan in plans) > len(plans) / 2
+    assert any("explicit" in plan for plan in plans)
+    assert any("keeper" in plan for plan in plans)
+    assert any("groups" in plan and "durable" not in plan for plan in plans)
 
 
 def test_graceful_plan_with_restarts_never_stops_all_replicas():

@@ -41,8 +41,14 @@ def test_scenario_keeps_every_invariant(name, seed):
     assert_passed(outcome)
     if name in ("crash", "restart"):
         assert outcome.counts["repeated"] <= 5
-    elif name in ("kept_messages_expire", "publisher_starts_in_outage"):
+    elif name == "kept_messages_expire":
         assert outcome.counts["lost"] > 0
+    elif name == "publisher_starts_in_outage":
+        assert outcome.counts["exits with jobs"] == 1
+    elif name == "jobs_outlast_the_cache":
+        assert not outcome.counts["lost"]
+    elif name == "failed_jobs_in_memory":
+        assert outcome.counts["retries of failed jobs"] > 0
     elif name == "outbox_of_failed_jobs":
         assert outcome.counts["refused by a full outbox"] > 0
         assert outcome.counts["retries of failed jobs"] > 0

@@ -15,7 +15,7 @@ POLL_INTERVAL_S = 0.05
 SHORT_OUTAGES_S = (0.0, 1.0, 5.0, 12.0)
 # With "expiry", caches retain messages for 20 s and stores for 40 s.
 LONG_OUTAGES_S = (30.0, 55.0)
-# The last outlasts the default `storage.work_retention`.
+# Each outlasts the notice of a young default group, and the last one outlasts a day.
 SHUTDOWNS_S = (2 * 3_600.0, 9 * 3_600.0, 23 * 3_600.0, 30 * 3_600.0)
 ADOPTION_TIMEOUT_S = 15.0
 # A new replica waits 2 s for keepers, so these end before, during and after its first calls.

@@ -21,9 +21,11 @@
 7. An exemption names an event, the nodes that it touched and a period (exemptions.py). Its uses
    are counted. `--graceful` selects the plans that meet the assumptions of rule 1, which may use
    none for a fault.
-8. A declared job is handled or listed as failed if its publisher's disk returns, with no exemption.
+8. A durable group's job is handled or listed as failed, with no exemption, if its publisher keeps
+   running or its disk returns. Unless it is declared, this assumes a path to the replicas and the
+   default retention. A publisher that exits with a job that nobody has taken raises `NotCovered`.
    The list is true, a retry runs only in its group, and `OutboxFull` means that the outbox was
-   nearly full and that nothing was sent (declared.py).
+   nearly full and that nothing was sent (promise.py).
 9. After a graceful stop of all nodes, they can start in any order and number. No declared job that
    its publisher, or with "copies" every keeper, had recorded as finished runs again or is listed as
    failed, no pending job is lost, and no loss alarm or security warning is false (finished.py). A
@@ -31,13 +33,14 @@
    exemptions.
 10. A job that `kept_by` has confirmed is handled or listed as failed, with no exemption, although
     its publisher is killed and the keepers lose their disks one at a time. `kept_by` is true, and
-    succeeds if two keepers are in reach and have room. No publisher or replica that sees a keeper
-    reports such a job as lost (copies.py, losses.py). An empty keeper refills, and in the end all
-    keepers are empty (replacements.py). One hung disk blocks no `broadcast` for over 8 s, and its
-    keeper catches up within a minute of recovering (hung_disks.py).
+    succeeds if two keepers are in reach and have room. Neither its publisher nor a replica that
+    sees a keeper reports such a job as lost, and only the keepers list it (copies.py, losses.py).
+    An empty keeper refills, and in the end all keepers are empty (replacements.py). One hung disk
+    blocks no `broadcast` for over 8 s, and its keeper catches up within a minute of recovering
+    (hung_disks.py).
 
 A group need not run or list a job that a call of `cancel_pending` has named, whatever came of the
-call. Once that has returned, the job starts no call after 5 s (declared.py), and is not reported as
+call. Once that has returned, the job starts no call after 5 s (promise.py), and is not reported as
 lost (losses.py). `read_jobs` returns what was published (pending_jobs.py).
 
 Secrecy has no exemptions.
@@ -51,12 +54,12 @@ import attrs
 from tests.soak.system import (
     backlogs,
     copies,
-    declared,
     events,
     finished,
     keepers,
     losses,
     order,
+    promise,
     waits,
 )
 from tests.soak.system.exemptions import RECOVERY_S, Finding, first_use
@@ -215,16 +218,18 @@ CHECKS = (
     losses.check_gaps,
     backlogs.check_resumed,
     backlogs.check_siblings,
-    declared.check_kept,
-    declared.check_canceled,
-    declared.check_listed,
-    declared.check_unlisted,
-    declared.check_alarm,
-    declared.check_retries,
-    declared.check_refusals,
-    declared.check_limit,
+    promise.check_kept,
+    promise.check_exits,
+    promise.check_canceled,
+    promise.check_listed,
+    promise.check_unlisted,
+    promise.check_alarm,
+    promise.check_retries,
+    promise.check_refusals,
+    promise.check_limit,
     copies.check_confirmed,
     copies.check_unlisted,
+    copies.check_listed_once,
     copies.check_publisher_health,
     copies.check_kept_by,
     copies.check_hung_disks,
@@ -253,8 +258,8 @@ RESTART_CHECKS = (
     losses.check_dead_letters,
     losses.check_reports,
     losses.check_gaps,
-    declared.check_canceled,
-    declared.check_listed,
+    promise.check_canceled,
+    promise.check_listed,
     copies.check_confirmed,
     copies.check_kept_by,
     order.check_once,

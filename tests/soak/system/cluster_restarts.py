@@ -55,9 +55,9 @@ class ClusterRestarts:
         await self._publish(5)
         await asyncio.sleep(SPREAD_S)
         blackout = self._blackouts.record()
-        # Undeclared work must outlast both restarts, with all of their gaps.
+        # The jobs must outlast both restarts, with all of their gaps.
         is_lasting = plan.work_retention_s("api-1") > 3 * plan.store_retention_s + 3_600.0
-        if is_lasting or "copies" in plan:
+        if (is_lasting and plan.has_store("api-1")) or "copies" in plan:
             await self._leave_jobs_pending()
         await self._stop(deployment.nodes)
         self._record_stop(restart)

@@ -33,7 +33,8 @@ def is_kept(history, sent, disks):
 
 def check_confirmed(history):
     """A confirmed job is closed, or a keeper lists it at the end. There is no exemption."""
-    last_listings = {each.process: each for each in history.listings if each.process.is_serving}
+    listings = (each for each in history.listings if each.process.name in KEEPERS)
+    last_listings = {each.process: each for each in listings if each.process.is_serving}
     listed = {sent.original or sent for each in last_listings.values() for sent in each.jobs}
     for sent in filter(history.is_confirmed, history.kept_by):
         if not (is_closed(history, sent) or sent in listed):
@@ -53,12 +54,23 @@ def check_unlisted(history):
         resolved = (each.began_at for each in history.resolutions if each.sent is sent)
         gone_at = min([*resolved, history.may_be_canceled_at(sent)])
         for listing in history.listings:
+            if listing.process.name not in KEEPERS:
+                continue
             since = max(reported_at, listing.process.started_at)
             is_missing = since < listing.at < gone_at and sent not in listing.jobs
             if is_missing and keepers.compared_at(history, since) < listing.at:
                 text = f"{listing.process.name} omits {sent} at {listing.at:.3f}"
                 yield Finding("failed jobs are listed", text)
                 break
+
+
+def check_listed_once(history):
+    """A publisher does not list a job that the keepers have confirmed."""
+    for listing in history.listings:
+        for sent in listing.jobs if listing.process.name not in KEEPERS else ():
+            if history.is_confirmed(sent) and history.kept_by[sent].ended_at < listing.at:
+                text = f"{listing.process.name} lists {sent} at {listing.at:.3f}"
+                yield Finding("only keepers list confirmed jobs", text)
 
 
 def check_publisher_health(history):
@@ -70,9 +82,8 @@ def check_publisher_health(history):
             continue
         for reason in sample.reasons:
             if f"group '{GROUP}'" in reason:
-                use = first_use("confirmed job", history, process, jobs[0], sample.at)
                 text = f"{process.name} at {sample.at:.3f}: {reason}"
-                yield Finding("no alarm without a loss", text, use)
+                yield Finding("no alarm without a loss", text)
 
 
 def check_kept_by(history):

@@ -8,7 +8,16 @@ from pathlib import Path
 
 import attrs
 
-from plumtree_quic import Delegate, MemberState, MemoryStore, Node, Policy, QuicConfig
+from plumtree_quic import (
+    Delegate,
+    JoinError,
+    MemberState,
+    MemoryStore,
+    Node,
+    NotCovered,
+    Policy,
+    QuicConfig,
+)
 from plumtree_quic.messages.broadcast import Digest, IHave
 from plumtree_quic.security.audit import OPERATOR_EVENTS
 from tests.rigs import inside
@@ -280,12 +289,23 @@ class Deployment:
             await asyncio.sleep(drained_s)
         if process in self.nodes:
             self.log(f"{process.name} leaves")
-            await node.leave()
+            await self._exit(process, node)
         await node.shutdown()
         if process in self.nodes:
             self._retire(process)
             process.closed_at = self.now()
             self.log(f"{process.name} has closed")
+
+    async def _exit(self, process, node):
+        try:
+            await node.__aexit__(None, None, None)
+        except JoinError as error:
+            self.log(f"{process.name} exits with the error: {error}")
+        except NotCovered as error:
+            if process in self.nodes:
+                self.log(f"{process.name} exits with the error: {error}")
+                self.history.counts["exits with jobs"] += 1
+                process.exit_error = str(error)
 
     async def crash(self, process):
         node = self.nodes[process]

@@ -386,9 +386,12 @@ def blamed_for_three_failures(history, sent):
 
 
 @excuses("not kept")
-def no_copy_of_undeclared_job(history, sent):
-    """Each keeper lacked a store, a path or the key, or `storage.work_retention` had passed."""
-    if "durable" not in history.plan or "copies" in history.plan:
+def no_holder_kept_it(history, sent):
+    """Its publisher ended without a disk, lacked a path or the key, or had a short retention.
+
+    So did a named keeper. With "copies", the keepers owe only the jobs that they have confirmed.
+    """
+    if "durable" not in history.plan:
         return
     replicas = history.processes_of(GROUP)
     obstacles = [
@@ -397,20 +400,20 @@ def no_copy_of_undeclared_job(history, sent):
     ]
     for blackout in keepers.blackouts_after(history, sent):
         obstacles.append((max(sent.began_at, blackout.began_at), blackout, UNNOTICED))
+    publisher = sent.publisher
+    names = [publisher.name] if "copies" in history.plan else keepers.keepers_of(history, sent)
     for since, obstacle, reasons in obstacles:
-        names = keepers.keepers_of(history, sent)
         lapses = [keepers.lapse_of(history, name, sent, since) for name in names]
         if all(lapses):
             reasons += tuple(reason for each in lapses for reason in each.reasons)
             event = Event(lapses[0].kind, [*names, *obstacle.names], since, obstacle.ended_at)
             yield event, reasons + ABANDONED + keepers.REASONS if reasons else UNNOTICED
-
-
-@excuses("not kept")
-def job_was_not_confirmed(history, sent):
-    """`kept_by` did not return, which told the publisher that the job may be lost."""
-    if "copies" in history.plan and not history.is_confirmed(sent):
-        yield Event("no confirmation", [sent.publisher.name], sent.began_at, inf), UNNOTICED
+    # Replicas leave a failed job to a publisher that seems to be running.
+    is_given_up = any(uses("given up", history, sent))
+    for call in history.calls_of(GROUP, sent)[-1:] if is_given_up else ():
+        has_crashed = call.ended_at - RECOVERY_S < publisher.crashed_at < inf
+        if has_crashed and not history.plan.has_store(publisher.name):
+            yield events.crash_of(publisher), UNNOTICED
 
 
 @excuses("dead letter", "false report")
@@ -464,9 +467,9 @@ def replicas_out_of_reach(history, process, sent):
 
 @excuses("confirmed job")
 def no_keeper_in_sight(history, process, sent, at):
-    """A publisher or replica leaves alarms to the keepers only while it sees one of them."""
+    """A replica leaves alarms to the keepers only while it sees one of them."""
     first = max(sent.began_at, at - keepers.REPORT_DELAY_S)
-    if process is sent.publisher or process.role == "worker":
+    if process.role == "worker":
         cut_off = events.partitions_of(history, [process])
         yield from (each for each in cut_off if each.overlaps(first, at))
         if all(keepers.is_away(history, name, first, at) for name in KEEPERS):
@@ -552,7 +555,7 @@ def left_to_the_next_process(history, process, sent, at):
 def expired_on_the_named_keeper(history, sent, at):
     """The named keeper lost its copy of a declared job, and could not ask the publisher.
 
-    Manual: failure-modes.md#undeclared-work.
+    Manual: failure-modes.md#jobs-without-a-declaration.
     """
     expires_at = sent.began_at + history.plan.work_retention_s(ARCHIVE)
     ends = [call.ended_at for call in history.calls_of(GROUP, sent) if history.is_final(call)]

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 
-from plumtree_quic import NodeClosed
+from plumtree_quic import ConfigError, NodeClosed
 from tests.soak.system.history import GROUP, Listing, Resolution
 from tests.soak.system.pauses import owned_by
 from tests.soak.system.plan import KEEPERS
@@ -12,7 +12,7 @@ INTERVAL_S = 2.5
 
 
 class Operator:
-    """Looks after every process that declares the group.
+    """Looks after every process that publishes jobs for a durable group, or declares it.
 
     Attributes:
         resolved_share: the share of the listed jobs that it acts on in one visit.
@@ -26,25 +26,33 @@ class Operator:
         deployment.after_start.append(self._attend)
 
     def _attend(self, process, node):
-        if self._deployment.plan.declares(process.name):
+        plan = self._deployment.plan
+        if plan.declares(process.name) or ("durable" in plan and process.role == "api"):
             self._deployment.spawn(self._visit_regularly(process, node))
 
     async def _visit_regularly(self, process, node):
         with contextlib.suppress(NodeClosed), owned_by(process):
             await asyncio.sleep(INTERVAL_S)
             while process in self._deployment.nodes:
-                if process.is_serving:
+                if process.is_serving and self._may_have_jobs(process):
                     await self._visit(process, node)
                 await asyncio.sleep(INTERVAL_S)
 
+    def _may_have_jobs(self, process):
+        """A listing starts a node's keeper, which a publisher must do by itself."""
+        history = self._history
+        has_published = any(sent.publisher is process for sent in reversed(history.sent))
+        return has_published or history.plan.has_store(process.name)
+
     async def _visit(self, process, node):
         jobs = await self._list(process, node)
-        if "copies" in self._history.plan and process.name != KEEPERS[0]:
+        if process.name in KEEPERS[1:]:
             return  # retries on two keepers would both run
         chosen = [sent for sent in jobs if self._rng.random() < self.resolved_share]
         if not chosen:
             return
-        is_retry = self._rng.random() < 0.7
+        # A job is either retried or replayed from its dead letter, and the witness has the letters.
+        is_retry = self._rng.random() < 0.7 and "dead_letters" not in self._history.plan
         verb = "retries" if is_retry else "discards"
         numbers = [sent.number for sent in chosen]
         self._deployment.log(f"{process.name} {verb} {numbers}")
@@ -71,7 +79,12 @@ class Operator:
             self._history.violations.append(("retries and discards are counted", text))
 
     async def _list(self, process, node):
-        listed = await node.failed(GROUP)
+        try:
+            listed = await node.failed(GROUP)
+        except ConfigError:
+            if self._history.plan.declares(process.name):
+                raise
+            listed = []  # it does not know the group
         known = {(sent.id, sent.topic): sent for sent in self._history.sent} if listed else {}
         jobs = []
         for job in listed:

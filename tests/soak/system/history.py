@@ -63,6 +63,7 @@ class Process:
     unstarted: list["Sent"] = attrs.field(factory=list)  # a slow reader's, when it had closed
     keyless: set[int] = attrs.field(factory=set)  # the messages that lacked a key when it ended
     losses: list[tuple[float, str, int]] = attrs.field(factory=list)  # time, reason, count
+    exit_error: str = ""  # the `NotCovered` that leaving `async with` has raised
     has_lost_keys: bool = False  # from its store, after it crashed
     gaps: list = attrs.field(factory=list)
     on_gap_times: list[float] = attrs.field(factory=list)
@@ -437,6 +438,11 @@ class History:
     def failed_calls(self, sent):
         """Return the calls after which the group has dropped a job without a dead letter."""
         return list(filter(self.is_final, self.calls_of(GROUP, sent))) if sent.is_buggy else []
+
+    def last_attempts(self, sent):
+        """Return the calls after which a job has failed for good, with or without a dead letter."""
+        calls = self.calls_of(GROUP, sent)
+        return [call for call in calls if call.outcome == "failed" and self.is_final(call)]
 
     def is_final(self, call):
         """Whether a call completes its message: it returned, or its last attempt raised."""

@@ -2,7 +2,8 @@
 
 A keeper carries a message through a fault if it still has it when it next reaches a working
 replica. Otherwise it has a `Lapse`, and only a lapse of every keeper excuses a loss. A
-publisher that declares the group has none.
+publisher has none while its process or disk survives, unless it cannot reach the group or its
+store's retention is short.
 """
 
 from math import inf
@@ -12,7 +13,7 @@ import attrs
 from plumtree_quic.proto.keepers.kept_group import CALL_TIMEOUT_S
 from tests.soak.system import events
 from tests.soak.system.history import GROUP, SPREAD_S, WITNESS
-from tests.soak.system.plan import ARCHIVE, INSTANCES, KEEPERS
+from tests.soak.system.plan import ARCHIVE, INSTANCES, KEEPERS, WORK_RETENTION_S
 from tests.soak.system.sites import has_path
 
 # The time that a keeper needs to find a ready replica, and to hand over its messages.
@@ -46,9 +47,69 @@ def is_declared(history, sent):
     """
     if "copies" in history.plan:
         return history.is_confirmed(sent)
-    return history.plan.declares(sent.publisher.name) and any(
-        each.identity == sent.publisher.identity and each.ended_at == inf
-        for each in history.processes
+    return history.plan.declares(sent.publisher.name) and _has_survived(history, sent.publisher)
+
+
+def is_promised(history, sent):
+    """Whether a job is declared, or its publisher can keep it until the end of the run."""
+    if is_declared(history, sent):
+        return True
+    name = sent.publisher.name
+    return (
+        "durable" in history.plan
+        and _has_survived(history, sent.publisher)
+        and has_path(history.plan, name, "worker")
+        and retention_s(history, name, sent) >= WORK_RETENTION_S
+    )
+
+
+def _has_survived(history, publisher):
+    """Whether a process, or else its disk, is in use at the end."""
+    if not history.plan.has_store(publisher.name):
+        return publisher.served_until == inf
+    return any(
+        each.identity == publisher.identity and each.ended_at == inf for each in history.processes
+    )
+
+
+def retention_s(history, name, sent):
+    """Return how long a keeper retains a job. Until it knows the group, only its cache does."""
+    plan = history.plan
+    if plan.has_store(name):
+        return plan.work_retention_s(name)
+    is_known = knows_group(history, name, [sent.publisher], sent.began_at + plan.cache_ttl_s)
+    return plan.work_retention_s(name) if is_known else plan.cache_ttl_s
+
+
+def kept_until(history, sent):
+    """Return until when a job's publisher must keep it, unless it is done."""
+    publisher = sent.publisher
+    expires_at = sent.began_at + retention_s(history, publisher.name, sent)
+    if history.plan.has_store(publisher.name):
+        return expires_at
+    return min(expires_at, publisher.served_until)
+
+
+def may_hold(history, name, sent):
+    """Whether a named keeper can have got a job while its publisher ran."""
+    return any(
+        each.started_at < sent.publisher.ended_at and sent.began_at < each.ended_at
+        for each in history.processes_of(name)
+    )
+
+
+def predates_group(history, sent):
+    """Whether a job was published before a default group's first start that any node remembers.
+
+    The witness remembers the group, and stops only together with all other nodes.
+    """
+    if not history.plan.has_default_group or history.plan.has_store(sent.publisher.name):
+        return False
+    starts = (each.started_at for each in history.processes_of(WITNESS))
+    since = max((at for at in starts if at <= sent.began_at), default=0.0)
+    return not any(
+        each.started_at <= sent.began_at and since < each.ended_at
+        for each in history.processes_of(GROUP)
     )
 
 
@@ -148,7 +209,7 @@ def obstacles_to_confirming(history, name):
 def lapse_of(history, name, sent, since):
     """Return why a keeper may not have offered a message after `since`, or None if it must."""
     plan = history.plan
-    if name == sent.publisher.name and is_declared(history, sent):
+    if name == sent.publisher.name and is_promised(history, sent):
         return None
     if not has_path(plan, name, "worker"):
         return Lapse("no path")
@@ -161,7 +222,7 @@ def lapse_of(history, name, sent, since):
     ):
         return Lapse("lost keys")
     needed_until = handed_over_at(history, name, since)
-    expires_at = sent.began_at + plan.work_retention_s(name)
+    expires_at = sent.began_at + retention_s(history, name, sent)
     ended_at = inf if plan.has_store(name) else min(processes[0].stopping_at, processes[0].ended_at)
     lost_at = min(expires_at, ended_at)
     if lost_at > needed_until:

@@ -34,10 +34,10 @@ def check_delivery(history):
         for sent in reversed(owed_to(history, consumer)):
             if is_settled(history, consumer, sent):
                 continue
-            if consumer == GROUP and keepers.is_declared(history, sent):
-                continue  # see declared.py and copies.py
-            if consumer == GROUP and sent in history.cancellations:
+            if consumer == GROUP and is_done(history, sent):
                 continue
+            if consumer == GROUP and keepers.is_promised(history, sent):
+                continue  # see promise.py and copies.py
             found = list(uses_for_loss(history, consumer, sent))
             calls = ", ".join(map(str, history.calls_of(consumer, sent))) or "none"
             text = f"{consumer} lacks {sent}; calls: {calls}"
@@ -83,10 +83,31 @@ def check_reports(history):
             # A job is lost once, whatever the reason. A missing message is counted by each layer
             # that misses it, such as the tree, the reassembler and a FIFO subscription.
             known = counted[reporter, "job" if reason.startswith(JOB_PREFIXES) else reason]
+            if reason == "kept_dropped":
+                letters = _unresolved_letters(history, process, at, known)[:count]
+                known.update(letters)
+                if not (count := count - len(letters)):
+                    continue
             found = dict(itertools.islice(reportable(history, process, at, reason, known), count))
             known.update(found)
             use = next(iter(found.values())) if len(found) == count else None
             yield Finding("reports are true", f"{text}, but only {len(found)} are lost", use)
+
+
+def _unresolved_letters(history, process, at, counted):
+    """Return the dead-lettered jobs that have left a publisher's failed list, which it reports."""
+    return [
+        sent
+        for sent in history.sent
+        if sent.publisher.name == process.name
+        and sent not in counted
+        and not history.is_confirmed(sent)
+        and history.calls_of(GROUP, sent)
+        and (sent.failures == ALWAYS or (GROUP, sent.number) in history.dead_letters)
+        and not any(each.sent is sent and each.ended_at < inf for each in history.resolutions)
+        and process in keepers.processes_of(history, process.name, sent)
+        and keepers.kept_until(history, sent) <= at
+    ]
 
 
 def reportable(history, process, at, reason, counted):
@@ -104,7 +125,7 @@ def reportable(history, process, at, reason, counted):
         if is_about_group and history.is_confirmed(sent):
             use = first_use("confirmed job", history, process, sent, at)
         elif is_about_jobs:
-            use = _use_for_job(history, process, sent)
+            use = _use_for_job(history, process, sent, at)
         elif reason in UNFINISHED:
             is_owed = sent.number >= 0 and (sent.is_job or process.role == WITNESS)
             is_lost = is_owed and not is_settled(history, process.consumer, sent)
@@ -136,9 +157,11 @@ def _use_for_gap(history, receivers, sent):
     return use or first_use("overdue", history, receivers, sent)
 
 
-def _use_for_job(history, process, sent):
+def _use_for_job(history, process, sent, at):
     is_holder = process.role == "worker" or process.name in keepers.keepers_of(history, sent)
     if not (is_holder and sent.is_job) or history.plan.declares(process.name):
+        return None
+    if process.name == sent.publisher.name and at < keepers.kept_until(history, sent):
         return None
     if sent.accepted_at == inf:
         # Its chunks do not show that `broadcast()` failed, so a fault that held up some will do.
@@ -208,6 +231,7 @@ def owed_to(history, consumer):
         if ready_at <= sent.began_at
         and sent.accepted_at < last_stop_at
         and (consumer == WITNESS or sent.is_job)
+        and not (consumer == GROUP and keepers.predates_group(history, sent))
         and (consumer == GROUP or consumer in history.audiences.get(sent.id, [consumer]))
         and not any(
             denial.overlaps(sent.began_at, sent.began_at)
@@ -220,6 +244,21 @@ def is_settled(history, consumer, sent):
     """Whether the consumer has handled or dead-lettered the message."""
     is_handled = any(call.outcome == "ok" for call in history.calls_of(consumer, sent))
     return is_handled or (consumer, sent.number) in history.dead_letters
+
+
+def is_done(history, sent):
+    """Whether a job was handled, dead-lettered, canceled, discarded or retried."""
+    if is_settled(history, GROUP, sent) or sent in history.cancellations:
+        return True
+    resolutions = [each for each in history.resolutions if each.sent is sent]
+    if not all(each.is_retry for each in resolutions):
+        return True
+    # A retry that a crash has interrupted counts only if the group got it.
+    return bool(resolutions) and any(
+        each.accepted_at < inf or is_done(history, each)
+        for each in history.sent[sent.number + 1 :]
+        if each.original is (sent.original or sent)
+    )
 
 
 class Reports:

@@ -114,7 +114,7 @@ class Canceler:
         A listing would not do, because more jobs can arrive while it reads the store.
         """
         keeper = self._node(process)._keeper(GROUP)
-        pending = (await keeper.jobs.group(GROUP)).pending
+        pending = (await keeper.jobs.group(GROUP)).pending()
         jobs = [
             sent
             for sent in self._history.sent

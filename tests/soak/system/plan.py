@@ -10,7 +10,7 @@ from plumtree_quic import PlumtreeConfig
 from plumtree_quic.config import StorageConfig, SyncConfig
 
 STORE_RETENTION_S = StorageConfig().retention
-WORK_RETENTION_S = 86_400.0  # the default, unless the store's retention is lower than its own
+WORK_RETENTION_S = 14 * 86_400.0  # the default, unless a store's retention is below five minutes
 SMALL_OUTBOX = 50  # messages
 LARGE_BYTES = (200_000, 1 << 20, 3 << 20)
 BANDWIDTH = 2e6  # bytes per second
@@ -122,8 +122,11 @@ FEATURES = {
 }
 # These are drawn last, and only for seeds that have a group. Each follows those that it needs.
 DURABLE_FEATURES = {
-    "durable": Feature(0.5, "the group is durable", needs=("groups",)),
-    "keeper": Feature(0.35, "a named keeper with a store", needs=("durable",)),
+    "durable": Feature(0.88, "the group does not pass durable=False", needs=("groups",)),
+    "keeper": Feature(0.2, "a named keeper with a store", needs=("durable",)),
+    "explicit": Feature(
+        0.15, "the group passes durable=True", needs=("durable",), excludes=("keeper", "copies")
+    ),
     "receipts": Feature(0.6, "publishers call accepted_by()", needs=("durable",)),
     "all_stop": Feature(0.6, "all replicas stop, and are replaced", needs=("durable",)),
     "all_crash": Feature(
@@ -148,16 +151,16 @@ DURABLE_FEATURES = {
         excludes=("old_backlog", "many_nodes"),
     ),
     "declared": Feature(
-        0.6,
+        0.35,
         "publishers have a store, and call keep_for()",
         needs=("durable",),
         excludes=("sites",),  # a keeper needs a link to a replica
     ),
     "full_outbox": Feature(0.4, f"outboxes of {SMALL_OUTBOX} messages", needs=("declared",)),
     "failed_jobs": Feature(
-        0.7,
+        0.6,
         "jobs that fail, and are retried or discarded",
-        needs=("declared",),
+        needs=("durable",),
         excludes=("dead_letters",),
     ),
     "cancellations": Feature(
@@ -256,6 +259,11 @@ class Plan:
         return "sites" in self or "star" in self
 
     @property
+    def has_default_group(self):
+        """Whether the replicas pass neither `durable=` nor `keepers=`."""
+        return "durable" in self and "explicit" not in self and not self.keeper_names
+
+    @property
     def has_spy(self):
         """Whether a member grants itself `read`, while the others' policies differ."""
         return "policies" in self or "own_policies" in self
@@ -350,12 +358,11 @@ class Plan:
         return self.store_retention_s if is_stored else self.cache_ttl_s
 
     def work_retention_s(self, name):
-        """How long a keeper retains a job."""
+        """How long a keeper retains a job of a group that it knows."""
         if self.declares(name):
             return inf
-        if not self.has_store(name):
-            return self.cache_ttl_s
-        return self.store_retention_s if "expiry" in self else WORK_RETENTION_S
+        is_short = "expiry" in self and self.has_store(name)
+        return self.store_retention_s if is_short else WORK_RETENTION_S
 
     @property
     def config(self):
@@ -404,11 +411,9 @@ def select_features(seed, forced=(), without=()):
 def leaves_jobs_unkept(features):
     """Whether these routine features together break an assumption of rule 1.
 
-    While no replica runs, a keeper must run. One without a store must still have each job cached.
+    While no replica runs, a keeper must run.
     """
-    has_stores = "stores" in features or "declared" in features
-    has_expired = "old_backlog" in features and not has_stores
-    return "all_stop" in features and (has_expired or not features.isdisjoint(KEEPER_RESTARTS))
+    return "all_stop" in features and not features.isdisjoint(KEEPER_RESTARTS)
 
 
 def select_graceful_features(seed, forced=(), without=()):
@@ -417,8 +422,7 @@ def select_graceful_features(seed, forced=(), without=()):
     if leaves_jobs_unkept(features):
         features = select_features(seed, forced, [*without, *KEEPER_RESTARTS])
     if leaves_jobs_unkept(features):
-        unwanted = [*KEEPER_RESTARTS, "old_backlog"] if "all_stop" in forced else ["all_stop"]
-        features = select_features(seed, forced, [*without, *unwanted])
+        features = select_features(seed, forced, [*without, "all_stop"])
     return features
 
 

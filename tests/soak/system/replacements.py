@@ -9,9 +9,9 @@ import itertools
 
 from tests.rigs import inside
 from tests.soak.system import copies
-from tests.soak.system.declared import NEARLY_FULL
 from tests.soak.system.history import GROUP, Event
 from tests.soak.system.plan import ARCHIVE, KEEPERS, LARGE_BYTES
+from tests.soak.system.promise import NEARLY_FULL
 
 POLL_INTERVAL_S = 0.25
 # Longer than any series of partitions that the other faults can cause meanwhile.

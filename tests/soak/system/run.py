@@ -10,7 +10,7 @@ import attrs
 
 from plumtree_quic.testing import cluster, run_in_virtual_time
 from tests.rigs.virtual_time import START_TIME
-from tests.soak.system import checks, copies, declared, finished, losses, renewal
+from tests.soak.system import checks, copies, finished, losses, promise, renewal
 from tests.soak.system.backlogs import Backlogs
 from tests.soak.system.blackouts import Blackouts
 from tests.soak.system.cluster_restarts import ClusterRestarts
@@ -131,7 +131,7 @@ class System:
             await self.workload.publish(publisher, topic="news", size=20)
         checks_of_maps = (each.check() for each in self.maps)
         handled = self._until_handled(
-            (losses.check_delivery, declared.check_kept, copies.check_confirmed)
+            (losses.check_delivery, promise.check_kept, copies.check_confirmed)
         )
         await asyncio.gather(self._observe(), handled, *checks_of_maps)
         if "copies" in self.plan:

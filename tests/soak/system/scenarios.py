@@ -427,19 +427,25 @@ async def all_replicas_crash(system):
     await black_out(system, 5.0, is_graceful=False)
 
 
-@scenario("expiry", **DURABLE_SHOP | {"rate": 2.0})
+@scenario("expiry stores", **DURABLE_SHOP | {"rate": 2.0})
 async def kept_messages_expire(system):
-    """No replica runs for longer than the publisher retains its messages."""
+    """No replica runs for longer than the short retention of the publisher's store."""
+    await black_out(system, 55.0, is_graceful=True)
+
+
+@scenario("expiry", **DURABLE_SHOP | {"rate": 2.0})
+async def jobs_outlast_the_cache(system):
+    """No replica runs for longer than message_cache_ttl, and the publisher has no store."""
     await black_out(system, 35.0, is_graceful=True)
 
 
-@scenario("expiry keys", publishers=2, readers=0, replicas=1)
+@scenario("expiry stores keys", publishers=2, readers=0, replicas=1)
 async def stop_during_recovery(system):
     """Replacements stop at once, while one keeper still counts expired jobs as pending."""
     deployment, workload = system.deployment, system.workload
     await workload.burst(deployment.process("api-2"), 2, 0.5)
     blackout = await system.blackouts.begin(is_graceful=True)
-    await workload.burst(deployment.process("api-2"), 50, 0.5, key="1")
+    await workload.burst(deployment.process("api-2"), 90, 0.5, key="1")
     await workload.burst(deployment.process("api-1"), 2, 0.5, key="1")
     replicas = [await deployment.launch(f"worker#brief{number}") for number in (1, 2)]
     await asyncio.sleep(1.0)
@@ -505,7 +511,7 @@ async def down_for_hours(system):
 
 @scenario("durable", **SMALL_SHOP)
 async def publisher_starts_in_outage(system):
-    """A publisher without a store runs only while there is no replica, and reports its losses."""
+    """A publisher without a store runs only while there is no replica, and raises when it exits."""
     deployment = system.deployment
     await asyncio.sleep(5.0)
     blackout = await system.blackouts.begin(is_graceful=True)
@@ -513,6 +519,16 @@ async def publisher_starts_in_outage(system):
     await system.workload.burst(deployment.process("api-1"), 5, 1.0)
     await system.faults.restart(deployment.process("api-1"), 1.0)
     await system.blackouts.end(blackout)
+
+
+@scenario("failed_jobs private", **SMALL_SHOP)
+async def failed_jobs_in_memory(system):
+    """A publisher without a store lists jobs that fail, long after its cache has lost them."""
+    system.operator.resolved_share = 0.0
+    await system.workload.burst(system.deployment.process("api-1"), 10, is_buggy=True)
+    await asyncio.sleep(system.plan.cache_ttl_s + 20.0)
+    system.operator.resolved_share = 0.3
+    await asyncio.sleep(15.0)
 
 
 @scenario("full_outbox failed_jobs private", **SMALL_SHOP)

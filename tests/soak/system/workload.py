@@ -5,7 +5,7 @@
 - "reader-1" iterates over a subscription, and "reader-2" has a subscriber with keys and retries.
   With "slow_readers", it also has a fast one with the same topics and the default options.
 - The witness reads everything, including results and dead letters. With "failed_jobs", it is also
-  the only replica of a second group.
+  the only replica of a second, plain group.
 """
 
 import asyncio
@@ -315,7 +315,7 @@ class Workload:
             )
             history.sent.append(sent)
             sent.id = message_id
-        elif "declared" in self._plan:
+        elif "durable" in self._plan:
             sent.id = message_id
 
     def _random_traits(self):
@@ -392,7 +392,9 @@ class Workload:
         handle = partial(self._handle, process)
         if process.role == "worker":
             options |= {"group": GROUP, "replicas": REPLICAS}
-            if "durable" in plan:
+            if "durable" not in plan:
+                options["durable"] = False
+            elif "explicit" in plan:
                 options["durable"] = True
             if plan.keeper_names:
                 options["keepers"] = f"/node/{ARCHIVE}"
@@ -409,7 +411,8 @@ class Workload:
             witness = self._record if "threads" in plan else self._witness
             node.subscriber(None, partial(witness, process), on_gap=options["on_gap"])
             if "failed_jobs" in plan:
-                node.subscriber(ORDERS, self._ship, group=OTHER_GROUP)
+                # The loss reports of a second durable group could not be told from the first's.
+                node.subscriber(ORDERS, self._ship, group=OTHER_GROUP, durable=False)
         elif plan.declares(process.name):
             others = {"publishers": PUBLISHERS} if "copies" in plan else {}
             node.keep_for(GROUP, topics=ORDERS, replicas=REPLICAS, **others)

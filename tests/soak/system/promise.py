@@ -1,4 +1,4 @@
-"""Rule 8: a declared job is kept until it is done, and its publisher tells the truth about it."""
+"""Rule 8: a job is kept until it is done, and its publisher tells the truth about it."""
 
 import itertools
 from math import ceil, inf
@@ -6,36 +6,56 @@ from math import ceil, inf
 from tests.soak.system import keepers, losses
 from tests.soak.system.exemptions import Finding, first_use
 from tests.soak.system.history import GROUP, SPREAD_S
-from tests.soak.system.plan import INSTANCES, SMALL_OUTBOX
+from tests.soak.system.plan import ARCHIVE, INSTANCES, SMALL_OUTBOX
+from tests.soak.system.sites import has_path
 from tests.soak.system.waits import MAX_WAIT_S
 
 # A large message counts once per chunk.
 CHUNK_BYTES = 32 << 10
 NEARLY_FULL = 0.9 * SMALL_OUTBOX
+# How long a failed job degrades health, unless it is declared.
+FAILURE_ALARM_S = 60.0
 
 
 def check_kept(history):
     """A job is handled, dead-lettered, canceled, discarded or retried. There is no exemption."""
-    if not history.processes_of(GROUP) or "copies" in history.plan:
-        return
-    for sent in losses.owed_to(history, GROUP):
-        if keepers.is_declared(history, sent) and not _is_done(history, sent):
+    for sent in losses.owed_to(history, GROUP) if history.processes_of(GROUP) else ():
+        if losses.is_done(history, sent) or history.is_confirmed(sent):
+            continue  # see copies.py for the confirmed ones
+        if keepers.is_promised(history, sent):
             calls = ", ".join(map(str, history.calls_of(GROUP, sent))) or "none"
-            yield Finding("declared work is kept", f"{GROUP} lacks {sent}; calls: {calls}")
+            yield Finding("jobs are kept", f"{GROUP} lacks {sent}; calls: {calls}")
 
 
-def _is_done(history, sent):
-    if losses.is_settled(history, GROUP, sent) or sent in history.cancellations:
-        return True
-    resolutions = [each for each in history.resolutions if each.sent is sent]
-    if not all(each.is_retry for each in resolutions):
-        return True
-    # A retry that a crash has interrupted counts only if the group got it.
-    return bool(resolutions) and any(
-        each.accepted_at < inf or _is_done(history, each)
-        for each in history.sent[sent.number + 1 :]
-        if each.original is (sent.original or sent)
-    )
+def check_exits(history):
+    """A publisher raises if it exits with a job that nobody has, and then reports a loss too."""
+    for process in history.processes:
+        is_reported = any(reason == "kept_abandoned" for _, reason, _ in process.losses)
+        if process.exit_error and not (is_reported and repr(GROUP) in process.exit_error):
+            yield Finding("exit errors are true", f"{process.name}: {process.exit_error}")
+        elif not process.exit_error and (sent := _stranded_job(history, process)):
+            text = f"{process.name} closed at {process.closed_at:.3f}, although nobody had {sent}"
+            yield Finding("exits with jobs raise", text)
+
+
+def _stranded_job(history, process):
+    """Return a job that has ended with its publisher. With "failed_jobs", another group has it."""
+    plan = history.plan
+    is_possible = "durable" in plan and "failed_jobs" not in plan and history.processes_of(GROUP)
+    if not is_possible or process.closed_at == inf or plan.has_store(process.name):
+        return None
+    replicas = [each for each in history.processes_of(GROUP) if each.started_at < process.closed_at]
+    for sent in losses.owed_to(history, GROUP):
+        if (
+            sent.publisher is process
+            and not any(sent.id in each.held for each in replicas)
+            and not any(call.process in replicas for call in history.calls_of(GROUP, sent))
+            and not any(keepers.may_hold(history, name, sent) for name in plan.keeper_names)
+            and keepers.knows_group(history, process.name, [process], process.stopping_at)
+            and keepers.kept_until(history, sent) == process.stopping_at
+        ):
+            return sent
+    return None
 
 
 def check_canceled(history):
@@ -60,7 +80,8 @@ def check_listed(history):
     for listing in history.listings:
         for sent in listing.jobs:
             text = f"{listing.process.name} lists {sent} at {listing.at:.3f}"
-            has_failed = any(call.ended_at <= listing.at for call in history.failed_calls(sent))
+            has_failed = any(call.ended_at <= listing.at for call in history.last_attempts(sent))
+            has_failed = has_failed or (GROUP, sent.number) in history.dead_letters
             excuses = [
                 first_use("listed again", history, listing, each)
                 for each in history.resolutions
@@ -77,15 +98,17 @@ def check_listed(history):
 def check_unlisted(history):
     """A failed job is listed once its publisher has had time to hear of it."""
     for sent in () if "copies" in history.plan else history.sent:
-        calls = history.failed_calls(sent)
-        if not calls or sent.accepted_at == inf:
-            continue
+        calls = history.last_attempts(sent)
         name = sent.publisher.name
+        if not calls or sent.accepted_at == inf or not has_path(history.plan, name, "worker"):
+            continue
         known_at = keepers.handed_over_at(history, name, calls[-1].ended_at, MAX_WAIT_S)
+        if "keeper" in history.plan and not history.plan.declares(name):  # it asks the keeper first
+            known_at = keepers.handed_over_at(history, ARCHIVE, known_at - MAX_WAIT_S, MAX_WAIT_S)
         gone_at = min(
             [each.began_at for each in history.resolutions if each.sent is sent]
             + [each.began_at for each in keepers.adoptions_of(history, name, sent.began_at)]
-            + [history.may_be_canceled_at(sent)]
+            + [history.may_be_canceled_at(sent), keepers.kept_until(history, sent) - SPREAD_S]
         )
         for listing in history.listings:
             is_due = listing.process.name == name and known_at < listing.at < gone_at
@@ -95,14 +118,22 @@ def check_unlisted(history):
 
 
 def check_alarm(history):
-    """A publisher is degraded while it lists a job."""
+    """A publisher is degraded while it lists a job that is declared, or has just failed."""
     for process in history.processes:
         listings = [each for each in history.listings if each.process is process]
         for first, second in itertools.pairwise(listings):
             is_degraded = any("failed" in reason for reason in second.reasons)
-            if not is_degraded and set(first.jobs).intersection(second.jobs):
+            jobs = set(first.jobs).intersection(second.jobs)
+            if not is_degraded and any(_is_alarming(history, second, each) for each in jobs):
                 text = f"{process.name} at {second.at:.3f}: {second.reasons}"
                 yield Finding("failed jobs degrade", text)
+
+
+def _is_alarming(history, listing, sent):
+    process = listing.process
+    since = max(process.started_at, listing.at - FAILURE_ALARM_S)
+    is_recent = any(since < call.ended_at for call in history.last_attempts(sent)[:1])
+    return is_recent or history.plan.declares(process.name)
 
 
 def check_retries(history):
