@@ -4,7 +4,7 @@ import asyncio
 import itertools
 from collections import Counter
 
-from plumtree_quic import MemoryStore, NotCovered
+from plumtree_quic import MemoryStore, NotCovered, PlumtreeConfig, StorageConfig
 from plumtree_quic.messages.builtin_names import KEEP_PREFIX
 from plumtree_quic.messages.keepers import Offer
 from plumtree_quic.node.rpc.requests import OutgoingRequest
@@ -21,6 +21,12 @@ def number_of(message):
 
 def key_of(message):
     return str(number_of(message) % KEYS)
+
+
+def expiring(seconds, **settings):
+    """Return a config whose message cache and outbox both drop a job after this long."""
+    storage = StorageConfig(work_retention=seconds)
+    return PlumtreeConfig.lan(message_cache_ttl=seconds, storage=storage, **settings)
 
 
 class StoreWithoutOutbox(MemoryStore):

@@ -32,6 +32,11 @@ def matrix(*, ci, **dimensions):
     return pytest.mark.parametrize(tuple(dimensions), sweep(combinations, ci=ci))
 
 
+def group_kinds(*kinds):
+    """Return a mark that runs a test with only these values of the `group_kind` fixture."""
+    return pytest.mark.parametrize("group_kind", kinds, indirect=True)
+
+
 def _marked(value, mark):
     return pytest.param(*(value if type(value) is tuple else (value,)), marks=mark)
 

@@ -27,12 +27,14 @@ class Worker:
     Several workers can share the list `handled`.
     """
 
+    defaults = {"group": "g"}
+
     def __init__(self, node, topic="orders", *, is_open=True, work=None, handled=None, **options):
         self.node, self.work, self.gate = node, work, asyncio.Event()
         self.started, self.handled = [], [] if handled is None else handled
         if is_open:
             self.gate.set()
-        node.subscriber(topic, self.handle, **{"group": "g"} | options)
+        node.subscriber(topic, self.handle, **self.defaults | options)
 
     async def handle(self, message):
         self.started.append(message)

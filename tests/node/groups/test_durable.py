@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from plumtree_quic import MemoryStore, PlumtreeConfig
+from plumtree_quic import MemoryStore, PlumtreeConfig, StorageConfig
 from plumtree_quic.proto.broadcast.expiry import CLOCK_SKEW_S
 from plumtree_quic.testing import cluster
 from tests.rigs.durable import Shop, StoreWithoutOutbox, kept, logged, problems, refusal
@@ -166,18 +166,19 @@ async def test_keeper_is_degraded_while_messages_wait(caplog):
         assert (shop.missing, problems(web)) == ([], "")
 
 
-@pytest.mark.parametrize("limit", ["time", "messages", "bytes", "cache"])
+@pytest.mark.parametrize("store", ["short retention", "without an outbox", "none"])
 @virtual
-async def test_keeper_warns_at_a_third_of_the_retention_and_counts_what_expires(limit):
+async def test_keeper_warns_at_a_third_of_the_retention_and_counts_what_expires(store):
+    """Other traffic evicts the jobs from the store and the cache, but not from the outbox."""
     stores = {
-        "time": MemoryStore(retention_s=90),
-        "messages": StoreWithoutOutbox(retention_s=1e5, messages_max=90),
-        "bytes": StoreWithoutOutbox(retention_s=1e5, bytes_max=90 * 10_800),
-        "cache": None,
+        "short retention": MemoryStore(retention_s=90),
+        "without an outbox": StoreWithoutOutbox(retention_s=1e5, messages_max=10),
+        "none": None,
     }
+    storage = StorageConfig(work_retention=None if store == "short retention" else 90)
     async with cluster(1) as net:
-        shop, config = Shop(net), PlumtreeConfig.lan(message_cache_ttl=90)
-        web = await shop.open(store=stores[limit], config=config)
+        shop, config = Shop(net), PlumtreeConfig.lan(message_cache_ttl=20, storage=storage)
+        web = await shop.open(store=stores[store], config=config)
         await shop.add()
         await shop.publish(5)
         await shop.stop()
@@ -185,7 +186,7 @@ async def test_keeper_warns_at_a_third_of_the_retention_and_counts_what_expires(
 
         async def advance(count):
             for _ in range(count):
-                await net[0].broadcast(bytes(range(250)) * 40, "other")
+                await net[0].broadcast(b"", "other")
                 await asyncio.sleep(1)
 
         await advance(20)

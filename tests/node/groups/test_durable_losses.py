@@ -77,7 +77,9 @@ async def test_replica_that_is_its_own_keeper_does_not_blame_a_finished_suspect(
 
 @pytest.mark.parametrize("dead_letter", [None, "failed", "forbidden"])
 @virtual
-async def test_invalid_payload_is_done_only_if_its_dead_letter_is_published(dead_letter, tmp_path):
+async def test_invalid_payload_is_listed_as_failed_if_no_group_takes_its_dead_letter(
+    dead_letter, tmp_path
+):
     rule = '[[deny]]\nidentities = ["/node/*"]\nmay = ["publish"]\ntopics = ["forbidden"]\n'
     (policy := tmp_path / "policy.toml").write_text(policy_text([], rule))
     async with cluster(0, policy=policy) as net:
@@ -92,9 +94,9 @@ async def test_invalid_payload_is_done_only_if_its_dead_letter_is_published(dead
 
         await node.start()
         receipt = await shop.publish(1, interval_s=15)
-        is_lost = dead_letter != "failed"
-        assert ("has dropped it" in await refusal(receipt)) is is_lost
-        assert (shop.losses["kept_dropped"], kept(shop.web).pending) == (is_lost, 0)
+        assert ("has dropped it" in await refusal(receipt)) is (dead_letter != "failed")
+        stats = kept(shop.web)
+        assert (shop.losses["kept_dropped"], stats.pending, stats.failed) == (0, 0, 1)
 
 
 @pytest.mark.parametrize(

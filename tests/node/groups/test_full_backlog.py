@@ -94,7 +94,7 @@ async def test_slow_replica_leaves_confirmed_jobs_on_named_keepers():
 
 
 @virtual
-async def test_jobs_are_not_left_to_a_named_keeper_that_declares_no_publishers():
+async def test_jobs_wait_with_their_publisher_if_the_named_keeper_declares_no_publishers():
     async with cluster(0) as net:
         shop = Shop(net, call_s=10, keepers=KEEPER)
         await shop.node("keeper", store=MemoryStore()).start()
@@ -102,11 +102,13 @@ async def test_jobs_are_not_left_to_a_named_keeper_that_declares_no_publishers()
         (worker,) = await shop.add(1, node_options=SMALL)
         await asyncio.sleep(3)
         await shop.publish(50)
-        assert worker.group.stats().dropped["overflow"] == 10
+        assert worker.group.stats().backlog <= 40
+        shop.call_s = 0.02
+        await assert_all_run_in_order(shop, within_s=20)
 
 
 @virtual
-async def test_deferred_jobs_that_full_keepers_refused_expire_and_later_ones_run():
+async def test_deferred_jobs_that_full_keepers_refused_wait_with_their_publisher():
     async with cluster(0) as net:
         vault = await Vault(net).open_all("ab", messages_max=20)
         is_open = asyncio.Event()
@@ -114,12 +116,12 @@ async def test_deferred_jobs_that_full_keepers_refused_expire_and_later_ones_run
         await vault.add(1, node_options=SMALL)
         await vault.publish(50)
         await asyncio.sleep(150)
-        assert vault.web.stats()["kept_expired"] == 14
+        assert vault.web.stats()["kept_expired"] == 0
         is_open.set()
         await asyncio.sleep(1)
         await vault.publish(5)
         await asyncio.sleep(8)
-        assert (vault.missing, vault.repeats) == (list(range(36, 50)), 0)
+        assert (vault.missing, vault.repeats) == ([], 0)
 
 
 @virtual

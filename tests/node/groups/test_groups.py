@@ -20,10 +20,11 @@ from plumtree_quic.security.signatures import SignatureKind
 from plumtree_quic.testing import cluster, fake_nodes
 from plumtree_quic.wire.groups import pack_report
 from tests.rigs import clients, inside
+from tests.rigs.marks import group_kinds
 from tests.rigs.private import filter_frames, policy_text, quiet_config, virtual
 from tests.rigs.workers import Worker, publish, start
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("group_kind")]
 
 LARGE = PlumtreeConfig.lan(max_message_size=1 << 20)
 
@@ -108,12 +109,13 @@ async def test_backlog_older_than_the_message_cache_is_handed_over():
         assert sorted(new.handled) == sent
 
 
+@group_kinds("plain")
 @virtual
 async def test_last_replica_works_off_what_it_can_and_counts_the_rest():
     async with cluster(1) as net:
         node, handled = net.node("w"), []
 
-        @node.subscriber("orders", group="g")
+        @node.subscriber("orders", group="g", durable=False)
         async def slow(message):
             await asyncio.sleep(1.0)
             handled.append(message)
@@ -152,6 +154,7 @@ async def test_replica_beyond_the_limit_stands_by(monkeypatch):
         assert sum(len(each.handled) for each in (first, second, third)) == 60
 
 
+@group_kinds("plain")
 @virtual
 async def test_other_topics_keep_the_state_compact_and_idle_streams_expire():
     async with cluster(1, config=quiet_config()) as net:
@@ -271,6 +274,7 @@ async def test_private_handlers_do_not_apply_and_operators_see_the_group(tmp_pat
         assert 'plumtree_group_dropped_total{group="g",reason="poison"} 0.0' in scrape
 
 
+@group_kinds("default")
 @virtual
 async def test_owner_moves_only_the_keys_of_a_departed_member():
     async with cluster(1) as net:
@@ -292,6 +296,7 @@ async def test_owner_moves_only_the_keys_of_a_departed_member():
             nodes[0].owner(17)
 
 
+@group_kinds("plain")
 @virtual
 async def test_message_from_a_new_replica_waits_for_those_that_fifo_holds_back():
     options = {"order": "fifo", "key": lambda message: str(int(message.payload) % 8)}

@@ -10,10 +10,11 @@ from plumtree_quic.node.groups import group as group_module
 from plumtree_quic.testing import cluster
 from tests.rigs.copies import Vault
 from tests.rigs.durable import Shop, kept, number_of
+from tests.rigs.marks import group_kinds
 from tests.rigs.private import policy_text, take_all, virtual
 from tests.rigs.workers import Worker, publish, sleeps, start
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("group_kind")]
 
 ANY = {"replicas": "/node/*"}
 KEYLESS = {"key": None, "order": "unordered", "concurrency": 1}
@@ -186,6 +187,7 @@ async def test_replica_does_not_borrow_during_on_gap():
 
 
 @pytest.mark.parametrize("kind", ["durable", "declared", "named keepers"])
+@group_kinds("durable")
 @virtual
 async def test_keepers_learn_the_results_of_borrowed_jobs(kind):
     async with cluster(0) as net:

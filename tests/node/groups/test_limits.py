@@ -8,8 +8,11 @@ import pytest
 from plumtree_quic import CompressionConfig, PlumtreeConfig
 from plumtree_quic.testing import cluster
 from tests.rigs.effects import shows_effect_of
+from tests.rigs.marks import group_kinds
 from tests.rigs.private import virtual
 from tests.rigs.workers import publish, start
+
+pytestmark = pytest.mark.usefixtures("group_kind")
 
 
 @shows_effect_of("group_max_messages")
@@ -28,6 +31,7 @@ async def test_overflow_drops_the_oldest_and_calls_on_gap():
 
 @shows_effect_of("group_max_bytes")
 @pytest.mark.parametrize("is_compressed", [False, True])
+@group_kinds("plain")
 @virtual
 async def test_byte_limit_counts_each_payload_once_and_uncompressed(is_compressed):
     compression = CompressionConfig(enabled=is_compressed)

@@ -9,8 +9,11 @@ import pytest
 from plumtree_quic import ConfigError
 from plumtree_quic.messages.groups import Mark, Suspicion
 from plumtree_quic.testing import cluster
+from tests.rigs.durable import kept
 from tests.rigs.private import take_all, virtual
 from tests.rigs.workers import one_key, publish, start
+
+pytestmark = pytest.mark.usefixtures("group_kind")
 
 
 def fails_on(*payloads, attempts=100):
@@ -185,13 +188,16 @@ async def test_last_replica_makes_its_retries_while_it_leaves():
 
 @pytest.mark.parametrize("is_graceful", [True, False])
 @virtual
-async def test_last_replica_reports_the_retrying_jobs_that_it_loses(is_graceful):
+async def test_last_replica_reports_the_retrying_jobs_that_it_loses(is_graceful, group_kind):
     async with cluster(1) as net:
         worker = await start(net, "w", work=always_fails, retries=50, max_retrying=10)
         await publish(net[0], 5)
         await asyncio.sleep(2.0)
         await (worker.stop() if is_graceful else worker.node.shutdown())
-        assert worker.losses.total() == 5
+        if group_kind == "plain":
+            assert worker.losses.total() == 5
+        else:
+            assert (worker.losses, kept(net[0]).pending) == ({}, 5)
 
 
 @pytest.mark.slow

@@ -152,7 +152,7 @@ async def test_plain_replica_declines_old_bundles():
     async with cluster(1) as net:
         first = await start(net, "billing#1", durable=True, is_open=False)
         await offer(net[0], first, bundles=(bundle_of(net[0], 1, 20, age_s=3 * DAY_S),))
-        plain = await start(net, "billing#2")
+        plain = await start(net, "billing#2", durable=False)
         await asyncio.sleep(3)
         first.gate.set()
         await asyncio.sleep(3)

@@ -10,8 +10,11 @@ from plumtree_quic import PlumtreeConfig
 from plumtree_quic.testing import cluster
 from tests.node.pubsub.test_large import stop_before
 from tests.rigs import inside
+from tests.rigs.marks import group_kinds
 from tests.rigs.private import policy_text, quiet_config, read_rule, virtual
 from tests.rigs.workers import one_key, publish, sleeps, start
+
+pytestmark = pytest.mark.usefixtures("group_kind")
 
 LARGE = PlumtreeConfig(max_message_size=4 << 20)
 ANY = {"replicas": "/node/*"}
@@ -507,22 +510,22 @@ async def test_topic_that_the_holder_may_not_read_leaves_the_order_of_others_int
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("durable", "count"), [(False, 40), (True, 0)])
+@group_kinds("plain", "default", "durable")
 @virtual
 async def test_non_reader_reports_a_backlog_at_most_once_and_not_if_it_is_kept(
-    tmp_path, durable, count
+    tmp_path, group_kind
 ):
     (policy := tmp_path / "policy").write_text(policy_text("b"))
     async with cluster(1, policy=policy) as net:
-        blue = await start(net, "b", "**", is_open=False, durable=durable, **ANY)
-        green = await start(net, "g", "**", durable=durable, **ANY)
+        blue = await start(net, "b", "**", is_open=False, **ANY)
+        green = await start(net, "g", "**", **ANY)
         await publish(net[0], 40, "pay.eu")
         for _ in range(2):
             await asyncio.sleep(40.0)
             with net.partition(green.node):
                 await asyncio.sleep(45.0)
         blue.gate.set()
-        assert green.losses["group_dropped_declined"] == count
+        assert green.losses["group_dropped_declined"] == (40 if group_kind == "plain" else 0)
 
 
 @virtual

@@ -9,10 +9,11 @@ import pytest
 from plumtree_quic.messages.groups import Mark, Suspicion
 from plumtree_quic.proto.groups.isolation import DRAIN_S
 from plumtree_quic.testing import cluster
+from tests.rigs.marks import group_kinds
 from tests.rigs.private import take_all, virtual
 from tests.rigs.workers import Worker, publish, sleeps, start
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("group_kind")]
 
 
 @pytest.mark.parametrize(("dead_letter", "keeps_its_name"), [(None, True), ("failed", False)])
@@ -77,9 +78,9 @@ async def test_partitions_before_a_crash_do_not_count_as_failures():
         assert (sorted(set(handled)), stays.losses["group_dropped_poison"]) == (sent, 0)
 
 
-@pytest.mark.parametrize("durable", [False, True])
+@group_kinds("plain", "default", "durable")
 @virtual
-async def test_poison_of_one_group_spares_the_messages_of_another(durable):
+async def test_poison_of_one_group_spares_the_messages_of_another():
     async with cluster(2) as net:
         billed, mailed, dead, crashed = [], [], set(), asyncio.Queue()
         letters = net[0].subscribe("failed.*")
@@ -100,7 +101,6 @@ async def test_poison_of_one_group_spares_the_messages_of_another(durable):
             options = {
                 "work": work,
                 "concurrency": 10,
-                "durable": durable,
                 "key": attrgetter("payload"),
             }
             Worker(node, group="bill", handled=billed, dead_letter="failed.bill", **options)

@@ -7,10 +7,11 @@ import pytest
 
 from plumtree_quic import GiveUp, PlumtreeConfig, SyncConfig
 from plumtree_quic.testing import cluster
+from tests.rigs.marks import group_kinds
 from tests.rigs.private import filter_frames, take_all, virtual
 from tests.rigs.workers import Losses, one_key, publish, sleeps, start
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("group_kind")]
 
 
 async def publishes_late(worker, message):
@@ -236,6 +237,7 @@ async def test_replica_that_has_left_reports_only_what_arrives_after_the_last_on
 
 
 @pytest.mark.parametrize("options", [{}, {"concurrency": 3}])
+@group_kinds("default")
 @virtual
 async def test_subscriber_without_a_group_reports_what_it_abandons(options):
     async with cluster(1) as net:

@@ -10,10 +10,11 @@ from plumtree_quic import MemoryStore
 from plumtree_quic.messages.groups import Mark, Suspicion
 from plumtree_quic.proto.groups.isolation import MAX_PAUSE_S
 from plumtree_quic.testing import cluster
+from tests.rigs.marks import group_kinds
 from tests.rigs.private import payloads, quiet_config, take_all, virtual
 from tests.rigs.workers import Worker
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("group_kind")]
 
 MAX_DELAY_S = 120
 
@@ -107,10 +108,11 @@ async def test_job_waits_for_one_pause_however_many_suspects_are_queued_before_i
         assert all(b"job%d" % number in plant.waits for number in range(10))
 
 
+@group_kinds("durable")
 @virtual
 async def test_keeper_blames_a_suspect_only_if_it_ran_alone():
     async with cluster(1, config=quiet_config()) as net:
-        plant = Plant(net, durable=True)
+        plant = Plant(net)
         plant.publisher = net.node("web", store=MemoryStore(retention_s=3_600))
         await plant.publisher.start()
         for _ in range(2):

@@ -896,7 +896,7 @@ async def test_workers_that_stop_leave_their_backlog_to_a_keeper_that_has_restar
 
 
 @virtual
-async def test_worker_reports_the_failed_job_of_a_publisher_that_keepers_do_not_name(caplog):
+async def test_publisher_that_keepers_do_not_name_lists_its_failed_job(caplog):
     async with cluster(0) as net, net.node("cron") as cron:
         vault = await Vault(net).open_all("a")
         vault.declined = {0}
@@ -904,8 +904,8 @@ async def test_worker_reports_the_failed_job_of_a_publisher_that_keepers_do_not_
         await asyncio.sleep(3)
         await vault.publish(1, node=cron)
         await asyncio.sleep(15)
-        assert [each.outcome for each in caplog.records if hasattr(each, "outcome")] == ["dropped"]
-        assert vault.losses["kept_dropped"] == 1
+        assert {each.outcome for each in caplog.records if hasattr(each, "outcome")} == {"kept"}
+        assert (kept(cron).failed, vault.counts("failed"), +vault.losses) == (1, [0], {})
 
 
 @virtual

@@ -4,16 +4,16 @@ import asyncio
 
 import pytest
 
-from plumtree_quic import GiveUp, MemoryStore, PlumtreeConfig
+from plumtree_quic import GiveUp, MemoryStore
 from plumtree_quic.node.keepers.notices import Notices
 from plumtree_quic.testing import cluster
-from tests.rigs.durable import Shop, logged, number_of, problems, refusal
+from tests.rigs.durable import Shop, expiring, logged, number_of, problems, refusal
 from tests.rigs.private import virtual
 
 pytestmark = pytest.mark.slow
 
 STILL_KEPT = "this node still keeps it"
-CONFIG = PlumtreeConfig.lan(message_cache_ttl=30, max_message_size=1 << 20)
+CONFIG = expiring(30, max_message_size=1 << 20)
 
 
 @virtual
@@ -81,7 +81,8 @@ async def test_first_publication_in_an_outage_warns_according_to_the_kind_of_gro
         await shop.stop()
         await shop.publish(5, interval_s=1)
         (warning,) = logged(caplog, "group.deserted")
-        assert ("use durable=True" in warning, "durable group" in warning) == (not durable, durable)
+        assert ("without durable=False" in warning) is not durable
+        assert ("durable group" in warning) is durable
         await shop.add()
         await asyncio.sleep(10)
         assert (shop.missing == []) == durable
@@ -97,7 +98,7 @@ async def test_forget_group_logs_the_group_and_its_pending_messages(caplog):
         await shop.publish(3)
         web.forget_group("g")
         (line,) = logged(caplog, "group.forgotten")
-        assert "group 'g' was retired; giving up 3 messages" in line
+        assert "group 'g' was retired; giving up 3 pending or failed jobs" in line
 
 
 @virtual
@@ -110,7 +111,10 @@ async def test_health_reasons_say_what_to_do():
         assert problems(web).endswith("check the health of its replicas, or add more")
         await shop.stop()
         await asyncio.sleep(5)
-        assert problems(web).endswith("; start a replica")
+        assert problems(web).endswith(
+            "; start a replica, or end the group with `plumtree-quic forget-group g` on a node "
+            "with the identity spiffe://test/node/billing"
+        )
 
 
 @pytest.mark.parametrize("had_replicas", [False, True])

@@ -15,7 +15,6 @@ from plumtree_quic.proto.groups import answers
 from plumtree_quic.proto.groups.barriers import FRESH_S
 from plumtree_quic.proto.groups.witnesses import MAX_WAIT_S
 from plumtree_quic.proto.keepers import directory
-from plumtree_quic.proto.keepers.directory import MAX_LEDGERS_PER_IDENTITY
 from plumtree_quic.proto.keepers.ledger import Ledger
 from plumtree_quic.security.signatures import SignatureKind
 from plumtree_quic.testing import cluster
@@ -117,20 +116,21 @@ async def test_accepted_by_with_replicas_ignores_a_member_that_advertised_the_gr
 
 
 @virtual
-async def test_ledgers_are_limited_for_each_identity():
+async def test_ledgers_are_limited_for_each_identity(monkeypatch):
+    monkeypatch.setattr(directory, "MAX_LEDGERS_PER_IDENTITY", limit := 8)
     async with cluster(1) as net:
         shop = Shop(net)
         web = await shop.open()
         for instance in range(3):
             node = net.node(f"evil#{instance}")
-            for number in range(MAX_LEDGERS_PER_IDENTITY // 2):
+            for number in range(limit // 2):
                 Worker(node, group=f"e{instance}{number}", durable=True)
             await node.start()
         await shop.add()
         await (await shop.publish(1)).accepted_by("g")
         await asyncio.sleep(2)
         stats = inside.kept_group_stats(web)
-        assert sum(bool(each.replicas) for each in stats) == MAX_LEDGERS_PER_IDENTITY + 1
+        assert sum(bool(each.replicas) for each in stats) == limit + 1
         assert "of spiffe://test/node/evil is not kept" in problems(web)
         assert "'g'" not in problems(web)
 
@@ -333,6 +333,8 @@ async def test_impostor_does_not_hide_the_problem_of_the_real_group(impostor, ca
         if impostor != "has left":
             await shop.add(1)
         if impostor == "is refused":
+            # Only a live group holds its place against the impostor.
+            await shop.add(1, "mail", topic="news", group="mail")
             monkeypatch.setattr(directory, "MAX_LEDGERS", 1)
         worker = await start_impostor(net, is_reachable=impostor != "never answers")
         if impostor == "has left":
@@ -341,7 +343,7 @@ async def test_impostor_does_not_hide_the_problem_of_the_real_group(impostor, ca
         await shop.publish(1, interval_s=15)
         assert "of spiffe://test/node/evil" in problems(web)
         assert "billing" not in problems(web)
-        await shop.stop()
+        await shop.stop(shop.replicas[0])
         await shop.publish(1, interval_s=3)
         outage = "of spiffe://test/node/billing has no replica"
         assert outage in problems(web)

@@ -21,7 +21,7 @@ from plumtree_quic.proto.keepers.kept_group import KeptGroup
 from plumtree_quic.proto.keepers.ledger import Ledger
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
-from tests.rigs.durable import Shop, kept, key_of, logged, problems, refusal
+from tests.rigs.durable import Shop, expiring, kept, key_of, logged, problems, refusal
 from tests.rigs.private import drop_keys, policy_text, quiet_config, take_all, virtual
 from tests.rigs.workers import Worker
 
@@ -95,7 +95,7 @@ async def test_expiry_at_the_publisher_does_not_hide_messages_from_a_named_keepe
     async with cluster(1) as net:
         shop = Shop(net, keepers="/node/archive")
         await net.node("archive", store=MemoryStore(retention_s=3_600)).start()
-        await shop.open(store=None)
+        await shop.open(store=None, config=expiring(30))
         await shop.add()
         await shop.publish(5)
         await shop.stop()
@@ -158,7 +158,7 @@ async def test_changed_topics_keep_their_position():
 
 @pytest.mark.parametrize("cause", ["overflow", "error", "GiveUp"])
 @virtual
-async def test_message_that_a_replica_drops_is_reported_by_the_keeper(cause):
+async def test_job_that_a_replica_drops_is_listed_by_its_publisher(cause):
     async with cluster(1) as net:
         shop = Shop(net, call_s=2.0 if cause == "overflow" else 0.0)
         config = PlumtreeConfig.lan(group_max_messages=10 if cause == "overflow" else 1_000)
@@ -173,9 +173,9 @@ async def test_message_that_a_replica_drops_is_reported_by_the_keeper(cause):
         first = await shop.publish(1)
         last = await shop.publish(29)
         await asyncio.sleep(30)
-        assert shop.losses["kept_dropped"] == (20 if cause == "overflow" else 10)
-        assert len(shop.missing) <= shop.losses["kept_dropped"]
-        assert "a replica has dropped it" in await refusal(first)
+        failed = [] if cause == "overflow" else list(range(0, 30, 3))
+        assert (shop.missing, kept(web).failed, +shop.losses) == (failed, len(failed), {})
+        assert ("a replica has dropped it" in await refusal(first)) == bool(failed)
         assert (await refusal(last), kept(web).pending) == ("", 0)
 
 
@@ -241,7 +241,7 @@ async def test_poison_is_found_although_no_replica_survives(call_s, dead_letter)
         assert [(each.payload, each.headers["dead-letter.error"]) for each in received] == (
             [(b"17", "ReplicaFailed")] if dead_letter else []
         )
-        assert shop.losses["kept_dropped"] == (0 if dead_letter else 1)
+        assert (kept(shop.web).failed, shop.losses["kept_dropped"]) == (1, 0)
 
 
 @virtual
@@ -581,7 +581,7 @@ async def test_replica_cannot_keep_unlimited_expired_messages_pending(monkeypatc
     monkeypatch.setattr("plumtree_quic.proto.keepers.kept_group.MAX_HELD_RANGES", 5)
     async with cluster(1) as net:
         shop = Shop(net, call_s=1_000)
-        web = await shop.open(store=None)
+        web = await shop.open(store=None, config=expiring(120))
         await shop.add(1)
         for expired_count in (0, 5):
             for _ in range(5):
@@ -648,7 +648,7 @@ def test_large_message_is_offered_although_later_ones_were_offered_before_its_la
 async def test_stopping_keeper_reports_expired_messages_that_only_a_crashed_replica_held():
     async with cluster(1) as net:
         shop = Shop(net, call_s=10_000)
-        web = await shop.open(store=None)
+        web = await shop.open(store=None, config=expiring(120))
         await shop.add(1)
         await (await shop.publish(9)).accepted_by("g")
         await asyncio.sleep(300)

@@ -7,10 +7,16 @@ import pytest
 from plumtree_quic import MemoryStore, PlumtreeConfig, StorageConfig
 from plumtree_quic.testing import cluster
 from tests.node.keepers.test_keepers import stop
-from tests.node.keepers.test_other_keepers import COUNT, OUTAGE_S, begin_outage, keeper_of
+from tests.node.keepers.test_other_keepers import (
+    COUNT,
+    OUTAGE_S,
+    RETENTION_S,
+    begin_outage,
+    keeper_of,
+)
 from tests.rigs import copies
 from tests.rigs.copies import Vault
-from tests.rigs.durable import Shop, kept, key_of
+from tests.rigs.durable import Shop, expiring, kept, key_of, problems
 from tests.rigs.instances import Disk
 from tests.rigs.private import virtual
 from tests.rigs.workers import Worker
@@ -24,7 +30,7 @@ pytestmark = pytest.mark.slow
 async def test_replica_that_leaves_after_the_keeper_answers_for_its_messages(is_finished, delay_s):
     async with cluster(1) as net:
         shop = Shop(net, call_s=3 if is_finished else 1_000, concurrency=COUNT)
-        web = await shop.open(store=None)
+        web = await shop.open(store=None, config=expiring(RETENTION_S))
         await shop.add(1)
         await (await shop.publish(COUNT)).accepted_by("g")
         await web.leave()
@@ -54,7 +60,7 @@ async def test_claim_of_another_keeper_lasts_from_leave_to_shutdown():
 async def test_message_in_two_ledgers_of_a_group_is_reported_once(end):
     async with cluster(1) as net:
         shop = Shop(net)
-        web = await shop.open(store=None)
+        web = await shop.open(store=None, config=expiring(RETENTION_S))
         await shop.add(1)
         await shop.add(1, topic=["orders", "refunds"])
         await shop.publish(1, interval_s=2)
@@ -144,22 +150,38 @@ async def test_keeper_does_not_report_a_failed_job_that_its_publisher_lists(padd
 
 
 @virtual
-async def test_keeper_reports_only_the_undeclared_topic_of_a_bundle():
+async def test_publisher_also_lists_the_undeclared_topic_of_a_bundle():
     async with cluster(0) as net:
         vault = await beside_keepers(net)
         topics = ["orders", "orders", "refunds", "orders"]
         await asyncio.gather(*(vault.publish(1, topic=each) for each in topics))
         await asyncio.sleep(20)
-        assert len(await vault.web.failed("g")) == 3
-        assert vault.keepers["a"].stats()["kept_dropped"] == 1
+        assert len(await vault.web.failed("g")) == 4
+        assert +vault.losses == {}
 
 
-@pytest.mark.parametrize("reason", ["other workers", "no disk"])
+@pytest.mark.parametrize("is_publisher_gone", [False, True])
 @virtual
-async def test_keeper_reports_a_failed_job_that_no_disk_lists_for_these_workers(reason):
-    options = {"disk": MemoryStore()} if reason == "no disk" else {"replicas": "/node/shipping"}
+async def test_keeper_reports_a_failed_job_only_if_its_publisher_cannot_list_it(is_publisher_gone):
     async with cluster(0) as net:
-        vault = await beside_keepers(net, **options)
+        vault = await beside_keepers(net, disk=MemoryStore())
+        (worker,) = vault.replicas
+        worker.gate.clear()
+        await vault.publish(3, topic="orders")
+        if is_publisher_gone:
+            net.crash(vault.web)
+            await asyncio.sleep(30)
+        worker.gate.set()
+        await asyncio.sleep(20)
+        assert vault.keepers["a"].stats()["kept_dropped"] == (3 if is_publisher_gone else 0)
+        assert is_publisher_gone or kept(vault.web).failed == 3
+
+
+@virtual
+async def test_publisher_warns_of_the_failed_jobs_of_workers_that_it_has_not_declared():
+    async with cluster(0) as net:
+        vault = await beside_keepers(net, replicas="/node/shipping")
         await vault.publish(3, topic="orders")
         await asyncio.sleep(20)
-        assert vault.keepers["a"].stats()["kept_dropped"] == 3
+        assert "has failed jobs" in problems(vault.web)
+        assert (kept(vault.web).pending, +vault.losses) == (3, {})

@@ -11,12 +11,12 @@ from plumtree_quic.messages.builtin_names import NOTICE_HANDLER
 from plumtree_quic.messages.keepers import Shape
 from plumtree_quic.node.keepers import notices
 from plumtree_quic.node.rpc.requests import OutgoingRequest
-from plumtree_quic.proto.keepers import directory, notice_table
+from plumtree_quic.proto.keepers import directory, lifetime, notice_table
 from plumtree_quic.security.signatures import SignatureKind
 from plumtree_quic.testing import cluster
 from plumtree_quic.wire.notices import build_notice, pack_notice
 from tests.rigs import inside
-from tests.rigs.durable import Shop, kept, logged, problems, refusal
+from tests.rigs.durable import Shop, expiring, kept, logged, problems, refusal
 from tests.rigs.private import policy_text, virtual
 from tests.rigs.site import ALLOW_ALL, Site
 from tests.rigs.waiting import until
@@ -24,7 +24,7 @@ from tests.rigs.workers import Worker
 
 pytestmark = pytest.mark.slow
 
-SHORT_CACHE = PlumtreeConfig.lan(message_cache_ttl=10)
+SHORT_CACHE = expiring(10)
 
 
 async def stop(node):
@@ -177,7 +177,7 @@ async def test_restarted_publisher_does_not_report_the_finished_work_of_its_pred
             net.crash(web)
         else:
             await stop(web)
-        web = await shop.open(store=None)
+        web = await shop.open(store=None, config=expiring(60))
         await shop.publish(1)
         await asyncio.sleep(80)
         assert +shop.losses == {"kept_expired": 1}
@@ -244,7 +244,7 @@ async def test_notice_is_renewed_while_a_replica_runs_and_then_expires(monkeypat
     monkeypatch.setattr(notice_table, "REFRESH_INTERVAL_MS", 10_000)
     monkeypatch.setattr(notice_table, "REFRESH_JITTER_MS", 1_000)
     monkeypatch.setattr(notice_table, "LIFETIME_MS", 30_000)
-    monkeypatch.setattr(directory, "MAX_BACKLOG_AGE_S", 31)
+    monkeypatch.setattr(lifetime, "MAX_KEPT_S", 30)
     async with cluster(1) as net:
         shop = Shop(net)
         await shop.add(1)
@@ -438,7 +438,10 @@ async def test_replayed_version_yields_to_the_newer_one():
 
 
 @virtual
-async def test_flood_of_notices_is_throttled_and_leaves_room_for_real_groups():
+async def test_flood_of_notices_is_throttled_and_leaves_room_for_real_groups(monkeypatch):
+    for module in (directory, notice_table):
+        monkeypatch.setattr(module, "MAX_LEDGERS_PER_IDENTITY", 16)
+    monkeypatch.setattr(notices, "NOTICES_BURST", 64)
     async with cluster(1) as net:
         shop = Shop(net)
         web = await shop.open()

@@ -8,38 +8,41 @@ from plumtree_quic import MemoryStore, PlumtreeConfig
 from plumtree_quic.errors import NoHandler
 from plumtree_quic.messages.builtin_names import INQUIRY_HANDLER
 from plumtree_quic.messages.keepers import MAX_RANGES, Inquiry, Question
-from plumtree_quic.node.keepers.keeper import Keeper
 from plumtree_quic.node.rpc.requests import OutgoingRequest
 from plumtree_quic.proto.keepers.other_keepers import CLAIM_TIMEOUT_S
 from plumtree_quic.testing import cluster
 from plumtree_quic.wire.keepers import pack_inquiry, read_claim
 from tests.node.keepers.test_keepers import stop
-from tests.rigs.durable import Shop, kept, stream_of
+from tests.rigs.copies import Disk
+from tests.rigs.durable import Shop, expiring, kept, stream_of
 from tests.rigs.private import filter_frames, policy_text, virtual
 
 COUNT = 5
-# Longer than a message cache keeps a message, and than the sweeps that follow.
-OUTAGE_S = PlumtreeConfig.lan().message_cache_ttl + 30
+# How long a publisher without a store keeps its jobs here.
+RETENTION_S = 30
+# Longer than that, and than the sweeps that follow.
+OUTAGE_S = RETENTION_S + 30
 
 
 @pytest.fixture
-def disk(monkeypatch):
-    """Return a store that keepers take for one on disk, which virtual time cannot drive."""
-    store = MemoryStore()
-    monkeypatch.setattr(Keeper, "_is_durable", property(lambda keeper: keeper._store is store))
-    return store
+def disk():
+    return Disk()
 
 
 def keeper_of(node):
     return node._lifecycle.groups.discovery.keeper
 
 
-async def begin_outage(net, *, web_store=None, archive_store=None, name="archive", topic="orders"):
+async def begin_outage(
+    net, *, web_store=None, archive_store=None, name="archive", topic="orders", **settings
+):
     """Return a shop whose publisher knows the group, which has no replica, and its named keeper."""
     shop = Shop(net, topic, keepers="/node/archive")
     archive = shop.node(name, store=archive_store or MemoryStore())
     await archive.start()
-    await shop.open(store=web_store)
+    await shop.open(
+        store=web_store, config=None if web_store else expiring(RETENTION_S, **settings)
+    )
     await shop.add(1)
     await shop.publish(1, interval_s=2)
     await shop.stop()
@@ -211,7 +214,7 @@ async def test_keeper_claims_private_jobs_only_with_their_key(may_read, tmp_path
 @virtual
 async def test_keeper_does_not_claim_a_job_that_lacks_a_chunk():
     async with cluster(0, config=PlumtreeConfig.lan(max_message_size=1 << 20)) as net:
-        shop, archive = await begin_outage(net)
+        shop, archive = await begin_outage(net, max_message_size=1 << 20)
         filter_frames(
             archive, lambda _, frame: not hasattr(frame, "bundle") or frame.bundle.chunk_index != 1
         )
