@@ -19,6 +19,8 @@ KEEP_PREFIX = "keep:"
 # with `publishers`. Nobody calls them.
 OUTBOX_PREFIX = "outbox:"
 COPIES_PREFIX = "copies:"
+# A publisher advertises this for a durable group whose jobs it cannot keep. Nobody calls it.
+UNKEPT_PREFIX = "unkept:"
 MAP_PREFIX = "map:"
 # These are served without being advertised.
 NOTICE_HANDLER = "keeper:notice"

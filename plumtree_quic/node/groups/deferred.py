@@ -46,11 +46,11 @@ class DeferredJobs:
                 self._jobs.remove(stream, state.received.within(seqs.lowest, seqs.highest))
             if self._members.has_left(stream):
                 self._jobs.pop(stream, None)
-        gone = (each for each in self._jobs if self._members.resolve(each) is None)
+        gone = (each for each in self._jobs if not self._is_kept(each))
         self._gone_at = {each: self._gone_at.get(each, now) for each in gone}
         for stream in [each for each, at in self._gone_at.items() if now >= at + GRACE_S]:
             held = [peer.received for peer in replica.active_peers()]
             # Every replica has left the same jobs, so one of them counts.
-            if replica.process == min(replica.alive()) and not self._is_kept(stream):
+            if replica.process == min(replica.alive()):
                 replica.counts["overflow"] += size_of(self._jobs.outside(stream, held))
             del self._jobs[stream]

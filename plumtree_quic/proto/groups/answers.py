@@ -60,6 +60,7 @@ class Answers:
 
     _replica: Replica
     _concurrency: int
+    _has_declared: Callable[[NodeId], bool] = lambda _: True
     _budgets: dict[NodeId, TokenBucket] = attrs.field(factory=dict)
 
     def apply(
@@ -77,7 +78,12 @@ class Answers:
         self._apply_dropped(keeper, offer.dropped, now)
         self._apply_marks(keeper, offer.marks, now)
         is_overdrawn = not self._budget(keeper, now).take(now, 0)
-        return replica.room(1.0 if offer.is_stopping else FULL_SHARE) > 0 and not is_overdrawn
+        return replica.room(self._share_for(keeper, offer, FULL_SHARE)) > 0 and not is_overdrawn
+
+    def _share_for(self, keeper: NodeId, offer: Offer, usual_share: float) -> float:
+        """A keeper that stops, or may evict its jobs, cannot wait for the backlog to shrink."""
+        may_evict = self._replica.is_overflowing and not self._has_declared(keeper)
+        return 1.0 if offer.is_stopping or may_evict else usual_share
 
     def _has_received(self, stream: Process, span: Range) -> bool:
         """Whether finishing a range costs no budget, because the backlog's limits cover it."""
@@ -177,31 +183,36 @@ class Answers:
             if entry.stream in asked and level in after_failure
         )
         is_leaving = replica.is_leaving or replica.is_standby
-        # A keeper that stops cannot wait for the backlog to shrink.
-        room = replica.room(1.0 if offer.is_stopping else ROOM_SHARE)
+        room = replica.room(self._share_for(keeper, offer, ROOM_SHARE))
         return Answer(
             counter=counter,
             room=0 if is_leaving else room,
-            idle_s=None if replica.handled_at == -inf else max(0, int(now - replica.handled_at)),
+            idle_s=self._idle_s(offer, now),
             is_leaving=is_leaving,
             awaits_confirmation=is_witness and replica.witnesses.are_needed(now),
             progress=tuple(self._progress(each, max_ranges) for each in offer.questions),
             announced=tuple(islice(announced, MAX_ANNOUNCED)),
         )
 
+    def _idle_s(self, offer: Offer, now: float) -> int | None:
+        """A job that has overtaken the keeper's, for example with another key, made no room."""
+        if self._replica.last_handled is None:
+            return None
+        handled_at, arrived_at = self._replica.last_handled
+        backlog = self._replica.backlog
+        oldest = filter(None, (next(backlog.between(*each), None) for each in offer.questions))
+        is_ahead = arrived_at <= min((each.arrived_at for each in oldest), default=inf)
+        return max(0, int(now - handled_at)) if is_ahead else None
+
     def _progress(self, question: Question, max_ranges: int) -> Progress:
         stream, first, last = question
         state = self._replica.backlog.streams.get(stream)
         if state is None:
             return Progress(stream, first, last)
-        for each in (
-            state.received,
-            state.declined,
-            state.done,
-            state.dropped,
-            state.dead_lettered,
-        ):
+        for each in (state.received, state.declined, state.done, state.dropped):
             last = min(last, each.cutoff(first, max_ranges))
+        # A frame has room for only half as many of these.
+        last = min(last, state.dead_lettered.cutoff(first, max_ranges // 2))
         held = Intervals.of(state.received.within(first, last))
         for declined in state.declined.within(first, last):
             held.remove(*declined)

@@ -16,14 +16,14 @@ from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.builtin_names import subject_of
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import Declaration, SavedLedger, Shape
+from plumtree_quic.messages.keepers import MAX_KEPT_S, Declaration, SavedLedger, Shape
 from plumtree_quic.proto.groups.forwarder import MAX_BACKLOG_AGE_S
 from plumtree_quic.proto.groups.sets import SeqSets
 from plumtree_quic.proto.keepers.declared import DeclaredGroup
 from plumtree_quic.proto.keepers.group_jobs import GroupJobs
 from plumtree_quic.proto.keepers.kept_group import KeptGroup
 from plumtree_quic.proto.keepers.ledger import Host, Ledger, admits
-from plumtree_quic.proto.keepers.lifetime import MAX_KEPT_S, earliest, kept_for_s
+from plumtree_quic.proto.keepers.lifetime import earliest, kept_for_s
 
 MAX_LEDGERS = 1_024
 # More groups than a member record can list.
@@ -215,7 +215,9 @@ class Directory:
             for each in self.plain.get(ledger.handler, ())
         )
         if ledger.is_plain and has_changed:
-            ledger.skip_pending()
+            group.leave_to_gossip()
+        group.check_path(now)
+        ledger.is_plain |= group.is_relayed and bool(group.replicas)
         return has_changed
 
     def _update_shapes(self, live: dict[Candidate, dict[Process, NodeId]]) -> None:

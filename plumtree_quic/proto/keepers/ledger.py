@@ -82,7 +82,9 @@ class Ledger:
         has_keeper_with_publishers: whether a live named keeper declares the group with
             `publishers`, and this node does not. That keeper reports the lack of replicas.
         expects_keepers: whether the group names keepers, which are running or only briefly away.
-        is_plain: whether a default group has only plain replicas now, which get its new jobs.
+        is_plain: whether a default group's new jobs are left to gossip, because its replicas are
+            plain or cannot be reached.
+        identities: those of the replicas that this process has seen.
         has_had_jobs: whether this node may know of any job of the group.
         has_unsaved_failures: whether a crash would turn failed jobs into pending ones.
         is_loaded: whether it includes the messages that were retained before it was opened.
@@ -114,6 +116,7 @@ class Ledger:
     has_keeper_with_publishers: bool = False
     expects_keepers: bool = False
     is_plain: bool = False
+    identities: set[NodeId] = attrs.field(factory=set)
     has_had_jobs: bool = False
     has_unsaved_failures: bool = False
     is_loaded: bool = False
@@ -145,8 +148,9 @@ class Ledger:
         if not self.topics.find(topic) or self.is_plain:
             return False
         shape = self.shape
-        is_meant = shape.age is None or self.declared or shape.replicas or topic in shape.topics
-        return bool(is_meant) or self.host.may_read(self.identity, topic)
+        if shape.age is None or self.declared or topic in shape.topics:
+            return True
+        return any(self.host.may_read(each, topic) for each in (self.identity, *self.identities))
 
     def believes(self, identity: NodeId, shape: Shape | None) -> bool:
         """Whether an identity shares this position. Otherwise it could swallow messages."""
@@ -213,10 +217,10 @@ class Ledger:
                         ranges = other.skipped.inside(stream, ranges)
                 self.skipped.add(stream, ranges)
 
-    def skip_pending(self) -> None:
-        """Leave the pending messages to the plain replicas that have taken the group over."""
-        for stream, seqs in list(self.pending.items()):
-            self.skipped.add(stream, ranges := seqs.ranges())
+    def skip_pending(self, kept: SeqSets[Process]) -> None:
+        """Leave the pending messages, except `kept`, to replicas that will not report on them."""
+        for stream in list(self.pending):
+            self.skipped.add(stream, ranges := list(self.pending.outside(stream, [kept])))
             self._remove_pending(stream, ranges)
 
     def unfinished(self, stream: Process, span: Range) -> list[Range]:

@@ -4,10 +4,8 @@ Nobody can tell an outage from a group that was abandoned. A default group is th
 long as it had existed, so that an experiment or a typo ends by itself.
 """
 
-from plumtree_quic.messages.keepers import Age
+from plumtree_quic.messages.keepers import MAX_KEPT_S, Age
 
-# Also how long the jobs of a group that is not declared wait, if there is room.
-MAX_KEPT_S = 14 * 86_400.0
 MIN_KEPT_S = 900.0
 
 
