@@ -61,6 +61,7 @@ plumtree-quic failed --state-dir state billing
 plumtree-quic failed --state-dir state billing --retry --all
 plumtree-quic failed --state-dir state billing --discard web/1767225600000/42""",
     "forget-group": """\
+plumtree-quic wait --state-dir state ready
 plumtree-quic forget-group --state-dir state billing""",
     "forget-keeper": """\
 plumtree-quic forget-keeper --state-dir state billing keeper-2""",

@@ -33,6 +33,7 @@ from plumtree_quic.errors import (
 from plumtree_quic.logs import JsonLines, Limit, LogLines, log_uncaught
 from plumtree_quic.node import Delegate, Message, Node
 from plumtree_quic.node.events import members_logger
+from plumtree_quic.node.node import lifecycle_of
 from plumtree_quic.node.pubsub.subscription import Subscription
 from plumtree_quic.system import install_hint
 from plumtree_quic.wire import MAX_TOPIC_BYTES
@@ -89,7 +90,8 @@ def node(
 
     Exits with 2 if a setting is invalid, and with 3 if a newer process is using the same
     certificate; restarting will not help in either case. Exits with 1 on errors that may be
-    transient, such as a full disk or a port in use.
+    transient, such as a full disk or a port in use, and if it stops without a store while it has
+    jobs that no worker or keeper has taken.
     """
     try:
         settings = read_settings(flags)
@@ -257,6 +259,8 @@ async def _run(
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         await admin.close()
+    if (error := lifecycle_of(node).state.stranded_error) is not None:
+        raise error
 
 
 async def _start_http(servers: "list[HttpServer]") -> None:
