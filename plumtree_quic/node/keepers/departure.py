@@ -51,7 +51,9 @@ class Departure:
         are_keepers_asked = [
             self._inquiries.ask_before_stopping(group, now)
             for group in self._directory.groups
-            if not self._is_durable and group.is_at_risk(since, claimed_since=since)
+            if not self._is_durable
+            if group.is_at_risk(since, claimed_since=since)
+            or (group.ledger.unsettled and group.ledger.has_keeper_with_publishers)
         ]
         return are_replicas_asked or any(are_keepers_asked)
 
@@ -104,7 +106,7 @@ class Departure:
             ledger = group.ledger
             count = sum(ledger.give_up(at, seqs.ranges(), "abandoned") for at, seqs in jobs.items())
             _log_unserved(group, count, "they are lost unless another keeper has them")
-            self._directory.lost["dropped"] += ledger.failed.size()
+            self._directory.lost["dropped"] += ledger.failed.size() + ledger.unsettled.size()
         return error
 
     def _find_stranded(self, at_risk: dict[KeptGroup, SeqSets[Process]]) -> NotCovered | None:

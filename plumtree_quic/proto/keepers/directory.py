@@ -23,7 +23,7 @@ from plumtree_quic.proto.keepers.declared import DeclaredGroup
 from plumtree_quic.proto.keepers.group_jobs import GroupJobs
 from plumtree_quic.proto.keepers.kept_group import KeptGroup
 from plumtree_quic.proto.keepers.ledger import Host, Ledger, admits
-from plumtree_quic.proto.keepers.lifetime import earliest, kept_for_s
+from plumtree_quic.proto.keepers.lifetime import MIN_KEPT_S, earliest, kept_for_s
 
 MAX_LEDGERS = 1_024
 # More groups than a member record can list.
@@ -278,9 +278,11 @@ class Directory:
         key = (ledger.handler, ledger.identity)
         if key not in live and (heirs := self._replicas(group)):
             key = (ledger.handler, min(heirs.values()).identity)
-            if any((each.ledger.handler, each.ledger.identity) == key for each in self.groups):
-                self.groups.remove(group)
-                return
+            for other in (each.ledger for each in self.groups):
+                if (other.handler, other.identity) == key:
+                    self.groups.remove(group)
+                    _pass_on_results(ledger, other)
+                    return
         newer = self.remembered.get(key) if group in self._unconfirmed else None
         shape = self._shapes.get(key) or newer or ledger.shape
         age = earliest(ledger.shape.age, self.remembered.get(key, shape).age)
@@ -375,6 +377,8 @@ class Directory:
             for (handler, identity), shape in self.retired.items()
         ):
             return "was retired by its own identity"
+        elif ledger.is_plain:
+            kept_s = MIN_KEPT_S  # long enough for a rollback to be undone
         else:
             kept_s = kept_for_s(ledger.shape.age, group.seen_at + self.unix_offset_s)
         is_overdue = now > max(group.seen_at + kept_s, self.expires_from)
@@ -413,13 +417,10 @@ class Directory:
         pending = list(ledger.pending.items())
         count = sum(ledger.give_up(stream, seqs.ranges(), "abandoned") for stream, seqs in pending)
         if not ledger.versions:
-            self.lost["abandoned"] += ledger.failed.size()
-            return count + ledger.failed.size()
-        heir = ledger.versions[0]
-        heir.is_changed = True
-        heir.failed.include(ledger.failed)
-        heir.unsettled.include(ledger.unsettled)
-        heir.confirmed.include(ledger.confirmed)
+            failed_count = ledger.failed.size() + ledger.unsettled.size()
+            self.lost["abandoned"] += failed_count
+            return count + failed_count
+        _pass_on_results(ledger, ledger.versions[0])
         return count
 
     def remove_declared(self, name: str) -> int:
@@ -429,3 +430,11 @@ class Directory:
         lost_count = declared.pending.size() + declared.failed.size()
         self.lost["abandoned"] += lost_count
         return lost_count
+
+
+def _pass_on_results(ledger: Ledger, heir: Ledger) -> None:
+    """Give a removed ledger's failed and confirmed jobs to the one that replaces it."""
+    heir.is_changed = True
+    heir.failed.include(ledger.failed)
+    heir.unsettled.include(ledger.unsettled)
+    heir.confirmed.include(ledger.confirmed)
