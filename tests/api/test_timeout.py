@@ -146,11 +146,11 @@ async def test_call_that_times_out_while_its_replica_leaves_goes_to_another():
 
     async with cluster(1) as net, net.node("w#2") as second:
         async with net.node("w#1") as first:
-            first.subscriber("orders", hang, group="g", timeout=7)
+            first.subscriber("orders", hang, group="g", durable=False, timeout=7)
             await net.converged()
             await net[0].broadcast(b"tea", "orders")
             await asyncio.sleep(0.5)
-            second.subscriber("orders", handle, group="g")
+            second.subscriber("orders", handle, group="g", durable=False)
             await asyncio.sleep(3.0)
         await net.converged()
         assert handled == [b"tea"]

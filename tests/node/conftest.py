@@ -6,6 +6,7 @@ from plumtree_quic.driver import driver
 from plumtree_quic.net.engine.selection import EngineChoice
 from tests.rigs import engines
 from tests.rigs.nodes import silent_address
+from tests.rigs.workers import Worker
 
 ON_BOTH_ENGINES = {
     "test_chains",
@@ -20,6 +21,7 @@ ON_BOTH_ENGINES = {
     "test_slow_subscriber",
 }
 """The other modules use only the engine that `engine="auto"` selects: qh3, if it is installed."""
+GROUP_OPTIONS = {"plain": {"durable": False}, "default": {}, "durable": {"durable": True}}
 
 
 def pytest_generate_tests(metafunc):
@@ -44,3 +46,13 @@ def silent():
     """The address of a socket that never responds."""
     with silent_address() as address:
         yield address
+
+
+@pytest.fixture(params=["plain", "default"])
+def group_kind(request, monkeypatch):
+    """Run a test with each kind of group as the default for `Worker`.
+
+    A default group alone would hide the replicas' faults, since publishers offer a lost job again.
+    """
+    monkeypatch.setattr(Worker, "defaults", Worker.defaults | GROUP_OPTIONS[request.param])
+    return request.param

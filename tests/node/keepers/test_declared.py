@@ -346,14 +346,14 @@ async def test_call_that_fails_at_shutdown_runs_again_although_its_publisher_was
 async def test_unknown_group_or_id_changes_nothing():
     async with cluster(1) as net:
         shop = Shop(net)
-        with pytest.raises(ConfigError, match="has not declared"):
+        with pytest.raises(ConfigError, match="knows no durable group"):
             await net[0].failed("g")
         web = await declare(shop)
         fail_on(shop, {0})
         await shop.add(1)
         failed, handled = [(await shop.publish(1, interval_s=1)).id for _ in range(2)]
         for call in (web.retry_failed, web.discard_failed):
-            with pytest.raises(ConfigError, match="has not declared"):
+            with pytest.raises(ConfigError, match="knows no durable group"):
                 await call("other")
             for bad in (handled, "nonsense", f"{str(failed)[:-1]}²", ""):
                 with pytest.raises(ConfigError, match="not a failed job"):
@@ -801,7 +801,7 @@ async def test_forget_group_counts_the_jobs_of_a_corrupt_declaration():
 
 
 @virtual
-async def test_failure_on_an_undeclared_topic_of_a_declared_group_is_reported_by_the_publisher():
+async def test_failure_on_an_undeclared_topic_of_a_declared_group_is_listed_too():
     async with cluster(1) as net:
         shop = Shop(net)
         web = await declare(shop)
@@ -809,7 +809,7 @@ async def test_failure_on_an_undeclared_topic_of_a_declared_group_is_reported_by
         await shop.add(1, topic=["orders", "refunds"])
         await shop.publish(1)
         await shop.publish(1, topic="refunds", interval_s=5)
-        assert (kept(web).failed, lost(shop)) == (1, {"kept_dropped": 1})
+        assert (kept(web).failed, lost(shop)) == (2, {})
 
 
 @virtual

@@ -34,7 +34,7 @@ async def test_node_that_left_during_the_wait_stays_out():
     async with without_writer() as (fleet, peer):
         (node, flags), seen = make_node(fleet, "r1"), []
         node.handler("quote", recorder(flags, seen))
-        node.subscriber("orders", recorder(flags, seen), group="g")
+        node.subscriber("orders", recorder(flags, seen), group="g", durable=False)
         await node.start()
         await asyncio.sleep(1.0)
         await node.leave()
@@ -121,13 +121,13 @@ async def test_wait_of_a_drained_node_still_ends():
 async def test_waiting_replica_reports_the_messages_that_a_later_one_lacks():
     async with without_writer() as (fleet, peer):
         (node, flags), seen = make_node(fleet, "r1#waiting"), []
-        node.subscriber("orders", recorder(flags, seen), group="g")
+        node.subscriber("orders", recorder(flags, seen), group="g", durable=False)
         await node.start()
         await asyncio.sleep(1.0)
         await peer.broadcast_many([b"early"] * 20, "orders")
         await asyncio.sleep(1.0)
         async with fleet.net.node("r1#later") as later:
-            later.subscriber("orders", recorder({}, seen), group="g")
+            later.subscriber("orders", recorder({}, seen), group="g", durable=False)
             await asyncio.sleep(3.0)
             await node.leave()
         assert (seen, node.stats()["group_dropped_abandoned"]) == ([], 20)
@@ -137,14 +137,14 @@ async def test_waiting_replica_reports_the_messages_that_a_later_one_lacks():
 async def test_waiting_replica_reports_nothing_after_one_active_replica_replaced_another():
     async with without_writer() as (fleet, peer), fleet.net.node("r1#old") as old:
         (node, flags), seen = make_node(fleet, "r1#waiting"), []
-        node.subscriber("orders", recorder(flags, seen), group="g")
-        old.subscriber("orders", recorder({}, seen), group="g")
+        node.subscriber("orders", recorder(flags, seen), group="g", durable=False)
+        old.subscriber("orders", recorder({}, seen), group="g", durable=False)
         await old.ready()
         await node.start()
         await asyncio.sleep(1.0)
         await peer.broadcast(b"1", "orders")
         async with fleet.net.node("r1#new") as new:
-            new.subscriber("orders", recorder({}, seen), group="g")
+            new.subscriber("orders", recorder({}, seen), group="g", durable=False)
             await asyncio.sleep(2.0)
             await old.leave()
             await asyncio.sleep(1.0)

@@ -205,6 +205,7 @@ async def test_restarted_node_gets_each_message_once(skew_s, wait_s):
 
 
 @matrix(skew_s=[-50, 0, 50], wait_s=[0, 25], ci=[(-50, 25), (0, 25), (50, 0), (50, 25)])
+@pytest.mark.usefixtures("group_kind")
 @virtual
 async def test_new_replica_repeats_no_job(skew_s, wait_s):
     with skew_clocks({"publisher": skew_s}):
@@ -227,6 +228,7 @@ async def test_new_replica_repeats_no_job(skew_s, wait_s):
 
 
 @pytest.mark.parametrize("has_other_replica", [False, True])
+@pytest.mark.usefixtures("group_kind")
 @virtual
 async def test_jobs_from_before_a_replicas_first_link_run_once(has_other_replica):
     async with cluster(0, config=CONFIG) as net:

@@ -181,7 +181,7 @@ async def test_maps_and_subscribers_with_on_gap_raise_no_alarm(has_disk):
 @virtual
 async def test_only_replica_of_a_group_runs_what_is_left_and_reports_the_rest():
     async with cluster(2, config=CONFIG) as net:
-        worker = Service(net, group="audit")
+        worker = Service(net, group="audit", durable=False)
         await worker.start()
         await worker.stop()
         await publish(net[0])
@@ -195,8 +195,8 @@ async def test_only_replica_of_a_group_runs_what_is_left_and_reports_the_rest():
 async def test_group_repeats_no_job_of_a_replica_that_has_come_and_gone(other_starts):
     async with cluster(2, config=CONFIG) as net:
         await net.node("archive", store=MemoryStore()).start()
-        first = Service(net, "audit#1", group="audit")
-        second = Service(net, "audit#2", group="audit")
+        first = Service(net, "audit#1", group="audit", durable=False)
+        second = Service(net, "audit#2", group="audit", durable=False)
         await first.start()
         if other_starts == "before":
             await second.start()
@@ -207,7 +207,7 @@ async def test_group_repeats_no_job_of_a_replica_that_has_come_and_gone(other_st
         await second.stop()
         # A subscriber beside the group makes the node fetch the jobs.
         events = []
-        first.create().subscriber("events", first.handle, group="audit")
+        first.create().subscriber("events", first.handle, group="audit", durable=False)
         first.node.subscriber("events", events.append, on_gap=lambda: None)
         await first.node.start()
         await asyncio.sleep(200)

@@ -232,12 +232,12 @@ async def test_new_replica_waits_only_for_a_key_that_the_group_needs(topic, payl
         async def handle(message):
             handled.append(message.payload)
 
-        reader.subscriber(topic, handle, group="workers", replicas="/node/*")
+        reader.subscriber(topic, handle, group="workers", durable=False, replicas="/node/*")
         await asyncio.sleep(5)
         allow = withhold_key(reader)
         await publisher.broadcast(payload, "pay.eu")
         await asyncio.sleep(2)
-        successor.subscriber(topic, handle, group="workers", replicas="/node/*")
+        successor.subscriber(topic, handle, group="workers", durable=False, replicas="/node/*")
         await asyncio.sleep(3)
         for _ in range(20):
             await publisher.broadcast(b"later", topic)
@@ -262,7 +262,7 @@ async def test_key_that_is_too_late_for_a_large_message_does_not_stall_a_resumed
         # As after a shutdown under load. The group then reads the store.
         set_bookmark(store, 1, [], MemberKey(b""))
         reader = net.node("r", store=store)
-        reader.subscriber("pay.eu", handle, group="workers", replicas="/node/*")
+        reader.subscriber("pay.eu", handle, group="workers", durable=False, replicas="/node/*")
         await reader.start()
         successor = await start(net, "s")
         await asyncio.sleep(5)
@@ -272,7 +272,7 @@ async def test_key_that_is_too_late_for_a_large_message_does_not_stall_a_resumed
         allow()
         await asyncio.sleep(80)
         assert reader.stats()["topic_keys_fetched"] == 1
-        successor.subscriber("pay.eu", handle, group="workers", replicas="/node/*")
+        successor.subscriber("pay.eu", handle, group="workers", durable=False, replicas="/node/*")
         await asyncio.sleep(10)
         for _ in range(20):
             await publisher.broadcast(b"later", "pay.eu")

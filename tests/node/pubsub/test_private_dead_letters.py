@@ -102,6 +102,7 @@ async def test_every_key_holder_knows_the_original_topic(policy):
         assert topics == [["pay.new"], ["pay.new", "pay.failed"]]
 
 
+@pytest.mark.usefixtures("group_kind")
 @virtual
 async def test_taken_over_message_keeps_its_audience(policy):
     policy.write_text(policy_text("bw"))

@@ -43,6 +43,7 @@ class Deployment:
             self.options |= {"ack": "manual", "name": "reader"}
         if feature == "group":
             self.options |= {"group": "readers", "key": lambda message: message.origin}
+            self.options["durable"] = False  # otherwise, the publisher fills the gaps
 
     async def read(self, message):
         self.received.append(int(message.payload[:8]))

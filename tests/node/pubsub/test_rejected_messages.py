@@ -273,7 +273,11 @@ async def test_map_applies_the_valid_changes_of_a_bundle():
 @pytest.mark.parametrize("topic", ["orders", "legacy"])
 @pytest.mark.parametrize(
     "options",
-    [{}, {"key": workers.one_key, "order": "fifo"}, {"durable": True}],
+    [
+        {"durable": False},
+        {"durable": False, "key": workers.one_key, "order": "fifo"},
+        {"durable": True},
+    ],
     ids=["plain", "ordered", "durable"],
 )
 @virtual
@@ -328,11 +332,11 @@ async def test_keeper_offers_a_bundle_that_it_rejects_in_part():
 async def test_replica_accepts_the_valid_messages_of_a_forwarded_bundle(topic):
     async with cluster(0) as net:
         publisher = batching(await start(net, "p"))
-        old = await workers.start(net, "w#1", is_open=False)
+        old = await workers.start(net, "w#1", is_open=False, durable=False)
         await publisher.broadcast(b"bad", topic)
         valid = await workers.publish(publisher, 5)
         await asyncio.sleep(30)
-        new = await workers.start(net, "w#2", rejected=[b"bad"])
+        new = await workers.start(net, "w#2", rejected=[b"bad"], durable=False)
         await asyncio.sleep(5)
         net.crash(old.node)
         await asyncio.sleep(400)
