@@ -77,8 +77,19 @@ class Departure:
         is_at_risk = group.is_at_risk(since, claimed_since=since)
         if not group.has_answered_since(since):
             return is_at_risk or self._is_durable
-        is_making_room = group.pace.is_progressing(now) and not self._is_durable
-        return is_at_risk and (is_making_room or not group.problem(now))
+        is_progressing = group.pace.is_progressing(now)
+        if not self._is_durable:
+            has_hope = is_at_risk and not self._is_refused_by_all(group)
+            return has_hope and (is_progressing or not group.problem(now))
+        # Without the results, the next process could offer finished jobs to a new replica.
+        awaits_results = is_progressing and group.ledger.shape.age is not None
+        return awaits_results or (is_at_risk and not group.problem(now))
+
+    def _is_refused_by_all(self, group: KeptGroup) -> bool:
+        if not ((refused := group.refused_sets()) and all(refused)):
+            return False
+        at_risk = group.at_risk(self._began_at, claimed_since=self._began_at)
+        return not any(each.missing(*jobs) for each in refused for jobs in at_risk.items())
 
     def end_handover(self) -> None:
         """Note that the node leaves now, so replicas and other keepers stop relying on it."""
@@ -104,6 +115,12 @@ class Departure:
         self._abandon_declared()
         for group, jobs in at_risk.items():
             ledger = group.ledger
+            for refused in group.refused_sets():
+                for stream, seqs in list(jobs.items()):
+                    ledger.give_up(
+                        stream, failed := refused.inside(stream, seqs.ranges()), "dropped"
+                    )
+                    jobs.remove(stream, failed)
             count = sum(ledger.give_up(at, seqs.ranges(), "abandoned") for at, seqs in jobs.items())
             _log_unserved(group, count, "they are lost unless another keeper has them")
             self._directory.lost["dropped"] += ledger.failed.size() + ledger.unsettled.size()
@@ -117,6 +134,8 @@ class Departure:
         for group, jobs in at_risk.items():
             ledger = group.ledger
             taken.merge((at, ledger.pending.outside(at, [jobs])) for at in ledger.pending)
+            for refused in group.refused_sets():
+                taken.include(refused)  # these have failed
             candidates.append((ledger.name, ledger.shape.topics, jobs))
         for declared in directory.declared.values():
             candidates.append((declared.name, declared.declaration.topics, declared.pending))

@@ -98,10 +98,8 @@ class Directory:
 
     def jobs_of(self, name: str, groups: Sequence[KeptGroup] | None = None) -> GroupJobs:
         """Return a group's jobs. Pass the result of `named` as `groups`, if it is at hand."""
-        if (declared := self.declared.get(name)) is not None:
-            return GroupJobs(declared, declared.ledgers)
         groups = self.named(name) if groups is None else groups
-        return GroupJobs(None, [each.ledger for each in groups])
+        return GroupJobs(self.declared.get(name), [each.ledger for each in groups])
 
     def serving(self, declared: DeclaredGroup) -> list[KeptGroup]:
         """Return the groups whose replicas may finish the work of a declared group."""

@@ -377,6 +377,18 @@ async def test_declared_group_runs_earlier_jobs_and_outlasts_its_age():
 # --- costs and limits -----------------------------------------------------------------------------
 
 
+@virtual
+async def test_job_that_runs_for_longer_than_the_retention_raises_no_alarm():
+    async with open_shop(call_s=30) as shop:
+        await shop.open(store=MemoryStore(retention_s=20))
+        await shop.add(1)
+        await shop.publish(1)
+        for _ in range(7):
+            await asyncio.sleep(5)
+            assert problems(shop.web) == ""
+        assert_exact(shop)
+
+
 def add_groups(node, **options):
     """Register groups until the node refuses one, and return their number."""
     for count in range(1_000):

@@ -7,7 +7,7 @@ import attrs
 import pytest
 
 from plumtree_quic import GiveUp, MemoryStore, NotCovered
-from tests.rigs.copies import Disk, Vault
+from tests.rigs.copies import KEEPER, Disk, Vault
 from tests.rigs.default_groups import KINDS, LAN, open_shop
 from tests.rigs.durable import logged
 from tests.rigs.private import virtual
@@ -160,6 +160,22 @@ async def test_failed_jobs_are_reported_once(kind):
         assert shop.losses == {"kept_dropped": 4}
 
 
+@pytest.mark.parametrize("worker_count", [1, 2])
+@pytest.mark.parametrize("pause_s", [0, 1, 12])
+@virtual
+async def test_job_that_the_workers_reject_has_failed(worker_count, pause_s):
+    async with open_shop() as shop:
+        await shop.add(worker_count, node_options={"rejected": [b"1"]})
+        await shop.open()
+        await shop.publish(3)
+        await asyncio.sleep(pause_s)
+        started_at = time.monotonic()
+        assert await shop.stop_web() == ""
+        assert time.monotonic() - started_at < 3 * worker_count
+        assert (shop.missing, shop.losses["kept_dropped"]) == ([1], 1)
+        assert "kept_abandoned" not in shop.losses
+
+
 @each_kind
 @pytest.mark.parametrize("durable", [None, False])
 @virtual
@@ -189,6 +205,20 @@ async def test_store_on_disk_keeps_the_jobs(kind):
         assert (sorted(shop.calls), shop.losses) == ([0, 1, 2, 3], {})
 
 
+@virtual
+async def test_script_with_a_disk_learns_the_results_of_quick_jobs():
+    async with open_shop(call_s=0.1) as shop:
+        disk = Disk()
+        await shop.add(1)
+        await shop.run_script(10, store=disk)
+        await asyncio.sleep(5)
+        await shop.stop()
+        await shop.add(1)
+        await shop.open("cron", store=disk)
+        await asyncio.sleep(5)
+        assert (shop.missing, shop.repeats) == ([], 0)
+
+
 @pytest.mark.parametrize("is_confirmed", [False, True])
 @virtual
 async def test_jobs_that_keepers_hold_are_not_reported(is_confirmed):
@@ -199,7 +229,7 @@ async def test_jobs_that_keepers_hold_are_not_reported(is_confirmed):
             await web.ready()
             receipt = await vault.publish(4, node=web, interval_s=0)
             if is_confirmed:
-                await receipt.kept_by(2, group="g")
+                await receipt.kept_by(KEEPER, group="g")
         await vault.add(1)
         await asyncio.sleep(5)
         assert (sorted(vault.calls), vault.losses) == ([0, 1, 2, 3], {})
@@ -260,6 +290,59 @@ async def test_publisher_raises_for_what_a_full_backlog_cannot_take():
         await asyncio.sleep(45)
         assert f" {len(shop.missing)} of group 'g'" in error
         assert shop.losses.total() == len(shop.missing)
+
+
+@each_kind
+@pytest.mark.parametrize("pause_s", [0, 0.3])
+@virtual
+async def test_stopping_publisher_hands_its_jobs_to_a_worker_that_has_just_started(kind, pause_s):
+    async with open_shop(**kind) as shop:
+        await begin_outage(shop)
+        await shop.open()
+        await shop.publish(5)
+        await asyncio.sleep(40)  # for the caches to expire
+        starting = asyncio.create_task(shop.add(1))
+        await shop.web.wait_for_peers(2)
+        await asyncio.sleep(pause_s)
+        assert await shop.stop_web() == ""
+        await starting
+        await asyncio.sleep(10)
+        assert (sorted(shop.calls), shop.losses) == (list(range(5)), {})
+
+
+@pytest.mark.parametrize("overlaps", [True])
+@pytest.mark.parametrize("loss", [0, 0.1])
+@virtual
+async def test_scripts_during_a_deploy_raise_only_for_jobs_that_do_not_run(overlaps, loss):
+    async def deploy():
+        await asyncio.sleep(1)
+        if overlaps:
+            await shop.add(1)
+        await shop.stop(old)
+        if not overlaps:
+            await asyncio.sleep(0.5)
+            await shop.add(1)
+
+    async def run_script(number):
+        await asyncio.sleep(0.25 * number)
+        try:
+            async with shop.node(f"cron#{number}") as cron:
+                await cron.ready()
+                await cron.broadcast(b"%d" % number, "orders")
+        except NotCovered:
+            return True
+        return False
+
+    async with open_shop(call_s=0.3) as shop:
+        (old,) = await shop.add(1)
+        shop.net.delay(0.01)
+        shop.net.lose(loss)
+        _, *errors = await asyncio.gather(deploy(), *map(run_script, range(16)))
+        await asyncio.sleep(10)
+        stranded = [number for number, has_raised in enumerate(errors) if has_raised]
+        assert sorted(shop.calls + stranded) == list(range(16))
+        assert shop.losses.total() == len(stranded)
+        assert not (overlaps and stranded)
 
 
 # --- everything stops at once ---------------------------------------------------------------------
