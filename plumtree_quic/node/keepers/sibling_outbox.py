@@ -75,6 +75,7 @@ class SiblingOutbox:
                 (at, ledger.pending.outside(at, [ledger.confirmed])) for at in ledger.pending
             )
             self.owed.include(ledger.failed)
+            self.owed.include(ledger.unsettled)
         for declared in directory.declared.values():
             for stream, seqs in [*declared.pending.items(), *declared.failed.items()]:
                 self.owed.add(stream, seqs.ranges())

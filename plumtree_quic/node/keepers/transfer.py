@@ -281,10 +281,9 @@ class Transfer:
                 groups = [
                     each for each in self._versions(original) if each.ledger.topics.find(topic)
                 ]
-                failed = original.failed.inside(stream, ranges) + original.unsettled.inside(
-                    stream, ranges
-                )
-                is_needed = bool(failed or original.done.missing(stream, ranges))
+                failed = original.failed.inside(stream, ranges)
+                unsettled = original.unsettled.inside(stream, ranges)
+                is_needed = bool(failed or unsettled or original.done.missing(stream, ranges))
                 if is_needed and not groups and keeper.holdings.keeps(original, stream):
                     groups = [keeper.directory.add_copy(original, time.monotonic())]
                 for group in groups:
@@ -295,9 +294,8 @@ class Transfer:
                     ledger.confirmed.add(stream, original.confirmed.inside(stream, ranges))
                     ledger.has_had_jobs = True
                 if groups:
-                    ledger = groups[0].ledger
-                    ledger.failed.add(stream, original.failed.inside(stream, ranges))
-                    ledger.unsettled.add(stream, original.unsettled.inside(stream, ranges))
+                    groups[0].ledger.failed.add(stream, failed)
+                    groups[0].ledger.unsettled.add(stream, unsettled)
         for group in keeper.directory.groups:
             if keeper.holdings.keeps(group.ledger, stream):
                 group.add(index, is_adopted=True)

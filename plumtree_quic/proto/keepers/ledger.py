@@ -65,7 +65,8 @@ class Ledger:
         dead_lettered: those of `dropped` whose letter was published.
         failed: those of `dropped` that this node lists, unless they are declared.
         unlogged: the jobs that have joined `failed` since the keeper last logged them.
-        unsettled: failed jobs that join `failed` unless one of the group's keepers has them.
+        unsettled: failed jobs that join `failed` unless one of the group's keepers has them. They
+            stay here if they are evicted, because only then is it known whether they are lost.
         skipped: messages on the group's topics that are not its jobs. Replicas are not told of
             them, because a plain replica may have them in its backlog.
         begins_at: until the first load, the Unix time in ms before which messages are skipped.
@@ -301,14 +302,18 @@ class Ledger:
         self.is_changed |= bool(settled)
 
     def clear_failed(self, stream: Process, ranges: Sequence[Range]) -> int:
-        """Remove failed jobs, and return how many of them were listed."""
-        listed = self.failed.inside(stream, ranges)
-        if cleared := listed + self.unsettled.inside(stream, ranges):
-            for sets in (self.failed, self.unlogged, self.unsettled):
-                sets.remove(stream, cleared)
-            self.touched.add(stream, cleared)
+        """Remove the listed jobs among these, and return their number."""
+        if listed := self.failed.inside(stream, ranges):
+            for sets in (self.failed, self.unlogged):
+                sets.remove(stream, listed)
+            self.touched.add(stream, listed)
             self.is_changed = True
         return size_of(listed)
+
+    def release_failed(self, stream: Process, ranges: Sequence[Range]) -> None:
+        """Remove listed and unsettled jobs, because another record has them."""
+        self.settle(stream, ranges)
+        self.clear_failed(stream, ranges)
 
     def confirm(self, stream: Process, ranges: Sequence[Range]) -> None:
         """Note that a named keeper has these messages on its disk, and lists those that fail."""
@@ -316,7 +321,7 @@ class Ledger:
             self.confirmed.add(stream, unfinished)
             self.touched.add(stream, unfinished)
             self.is_changed = True
-        self.clear_failed(stream, ranges)
+        self.release_failed(stream, ranges)
 
     def finish(self, stream: Process, done: Sequence[Range], dropped: Sequence[Range]) -> None:
         """Note that messages need no further call. `dropped` are among `done`."""
@@ -359,7 +364,7 @@ class Ledger:
     def disown(self, stream: Process, ranges: Sequence[Range]) -> None:
         """Remove messages that another instance has adopted. Call this before loading."""
         self._remove_pending(stream, ranges)
-        self.clear_failed(stream, ranges)
+        self.release_failed(stream, ranges)
         if self._saved is not None:
             self._saved = attrs.evolve(self._saved, unlisted_count=0)  # it may include them
 
