@@ -172,7 +172,7 @@ groups:
         annotations:
           runbook: docs/monitoring.md#plumtreedeadletters
           summary: "New dead letters from {{ $labels.subscriber }}"
-          description: "Fix the cause, then run `plumtree-quic replay`."
+          description: "Fix the cause, then run `plumtree-quic replay`, or retry the group's failed jobs. Never do both."
       # The backlog exceeds a minute of work. Clients and iterators have no call rate, so they fire
       # if their backlog does not shrink. PlumtreeGroupBacklog covers groups.
       - alert: PlumtreeSubscriberBacklog
@@ -205,7 +205,7 @@ groups:
         annotations:
           runbook: docs/monitoring.md#plumtreegroupmissing
           summary: "Group {{ $labels.group }} has no replica and no keeper"
-          description: "Start a replica. Unless the group is durable, it is missing messages."
+          description: "Unless you have retired the group, start a replica. No node keeps its new jobs."
       # The next two alerts wait only briefly, because some keepers retain messages for minutes.
       # Keepers that declare `publishers` report for those publishers.
       - alert: PlumtreeGroupWithoutReplicas
@@ -217,7 +217,9 @@ groups:
         annotations:
           runbook: docs/monitoring.md#plumtreegroupwithoutreplicas
           summary: "Group {{ $labels.group }} has no replica (pending at {{ $labels.instance }}: {{ $value }})"
-          description: "Start a replica. Pending messages expire or, in a declared group, fill the outbox."
+          description: >-
+            Start a replica. Pending jobs are evicted from a full outbox or, in a declared group, fill
+            it. If the group is retired, run `plumtree-quic forget-group {{ $labels.group }}`.
       - alert: PlumtreeGroupMessagesExpiring
         expr: plumtree_kept_group_retention_used_ratio > 0.5
         for: 30s
@@ -227,7 +229,7 @@ groups:
           summary: >-
             Messages for group {{ $labels.group }} have used {{ $value | humanizePercentage }} of
             their retention at {{ $labels.instance }}
-          description: "They are lost at 100%. Start or add replicas."
+          description: "They are lost at 100%. Start or repair replicas, or retire the group with forget-group."
       # `>=` keeps the larger of the two ratios.
       - alert: PlumtreeOutboxFilling
         expr: >-
@@ -244,10 +246,17 @@ groups:
           description: >-
             At 100%, publishing raises OutboxFull, and a keeper refuses jobs. Start or add replicas,
             and retry or discard failed jobs.
-      # Keepers that declare `publishers` list the same jobs, so they share one alert.
+      # Keepers that declare `publishers` list the same jobs, so they share one alert. Failed jobs
+      # that are not declared block nothing and expire, so they fire for 15 minutes after a failure.
+      # Their age reveals one that happened before the first scrape.
       - alert: PlumtreeFailedJobs
         expr: >-
           plumtree_kept_group_failed > 0 unless plumtree_kept_group_has_publishers == 1
+          unless (
+            plumtree_kept_group_declared == 0
+            unless plumtree_kept_group_failed > min_over_time(plumtree_kept_group_failed[15m])
+            unless plumtree_kept_group_oldest_seconds < 900
+          )
           or max by (job, group) (plumtree_kept_group_failed > 0 and plumtree_kept_group_has_publishers == 1)
         for: 1m
         labels: {severity: warning}
@@ -558,16 +567,26 @@ groups:
     interval: 5s
     rules:
       # The jobs that depend on a node, labeled with its outbox if that has an ID. Live replicas
-      # hold the recent jobs, and all those of a node without an outbox, so these do not count.
-      # Neither do the undeclared jobs of a group whose keepers declare `publishers`.
+      # hold the recent jobs, so these do not count. Neither do:
+      # - The jobs in an outbox in memory. A stopping node hands them over, and leaves no volume.
+      #   A node of 0.9.0 without a store exports no outbox metrics.
+      # - Undeclared failed jobs. They also hide the age of the pending ones, so their group counts
+      #   only if it has no replica, or if its pending jobs have used some of their retention.
+      # - The undeclared jobs of a group whose keepers declare `publishers`.
       # `^ 0` turns the timestamp, which selects the node's latest outbox, into a factor of 1.
       - record: plumtree:waiting_jobs
         expr: >-
           (
-            (plumtree_kept_group_pending + plumtree_kept_group_failed) > 0
+            (
+              plumtree_kept_group_pending and plumtree_kept_group_declared == 0
+              or plumtree_kept_group_pending + plumtree_kept_group_failed
+            ) > 0
             unless (plumtree_kept_group_replicas > 0 and plumtree_kept_group_oldest_seconds < 10
             unless plumtree_kept_group_failed > 0)
+            unless on (job, instance) plumtree_outbox_in_memory == 1
             unless (plumtree_kept_group_replicas > 0 unless on (job, instance) plumtree_outbox_max_messages > 0)
+            unless (plumtree_kept_group_replicas > 0 and plumtree_kept_group_failed > 0
+            and plumtree_kept_group_declared == 0 and plumtree_kept_group_retention_used_ratio == 0)
             unless ((plumtree_kept_group_pending unless plumtree_kept_group_declared == 1)
             and on (job, group) last_over_time(plumtree_kept_group_has_publishers[10m]) == 1)
           )

@@ -126,7 +126,7 @@ tests:
             exp_annotations:
               runbook: docs/monitoring.md#plumtreegroupmissing
               summary: "Group billing has no replica and no keeper"
-              description: "Start a replica. Unless the group is durable, it is missing messages."
+              description: "Unless you have retired the group, start a replica. No node keeps its new jobs."
       - eval_time: 5m
         alertname: PlumtreeGroupMissing
         exp_alerts: []
@@ -161,7 +161,9 @@ tests:
             exp_annotations:
               runbook: docs/monitoring.md#plumtreegroupwithoutreplicas
               summary: "Group billing has no replica (pending at a: 25)"
-              description: "Start a replica. Pending messages expire or, in a declared group, fill the outbox."
+              description: >-
+                Start a replica. Pending jobs are evicted from a full outbox or, in a declared group, fill
+                it. If the group is retired, run `plumtree-quic forget-group billing`.
       - eval_time: 5m
         alertname: PlumtreeGroupWithoutReplicas
         exp_alerts: []
@@ -193,7 +195,9 @@ tests:
             exp_annotations:
               runbook: docs/monitoring.md#plumtreegroupwithoutreplicas
               summary: "Group billing has no replica (pending at k1: 25)"
-              description: "Start a replica. Pending messages expire or, in a declared group, fill the outbox."
+              description: >-
+                Start a replica. Pending jobs are evicted from a full outbox or, in a declared group, fill
+                it. If the group is retired, run `plumtree-quic forget-group billing`.
 
   - name: PlumtreeOutboxFilling follows the nearer limit, and ignores bursts and undeclared work
     interval: 1m
@@ -309,6 +313,82 @@ tests:
       - eval_time: 3m
         alertname: PlumtreeFailedJobs
         exp_alerts: []
+
+  - name: undeclared failed jobs fire for 15 minutes after a failure, but not after a restart
+    interval: 1m
+    input_series:
+      - series: 'plumtree_kept_group_failed{job="c", instance="web", group="billing"}'
+        values: "0 3x28 4x30"
+      - series: 'plumtree_kept_group_declared{job="c", instance="web", group="billing"}'
+        values: "0x60"
+      - series: 'plumtree_kept_group_oldest_seconds{job="c", instance="web", group="billing"}'
+        values: "0 30+60x59"
+      - series: 'plumtree_kept_group_failed{job="c", instance="new", group="billing"}'
+        values: "2x60"
+      - series: 'plumtree_kept_group_declared{job="c", instance="new", group="billing"}'
+        values: "0x60"
+      - series: 'plumtree_kept_group_oldest_seconds{job="c", instance="new", group="billing"}'
+        values: "10+60x60"
+      - series: 'plumtree_kept_group_failed{job="c", instance="restarted", group="billing"}'
+        values: "5x60"
+      - series: 'plumtree_kept_group_declared{job="c", instance="restarted", group="billing"}'
+        values: "0x60"
+      - series: 'plumtree_kept_group_oldest_seconds{job="c", instance="restarted", group="billing"}'
+        values: "9000+60x60"
+      - series: 'plumtree_kept_group_failed{job="c", instance="declared", group="billing"}'
+        values: "1x60"
+      - series: 'plumtree_kept_group_declared{job="c", instance="declared", group="billing"}'
+        values: "1x60"
+      - series: 'plumtree_kept_group_oldest_seconds{job="c", instance="declared", group="billing"}'
+        values: "9000+60x60"
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: PlumtreeFailedJobs
+        exp_alerts:
+          - exp_labels: {severity: warning, job: c, instance: declared, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreefailedjobs
+              summary: "Group billing has failed jobs (at declared: 1)"
+              description: "Fix the cause, then run `plumtree-quic failed billing --retry --all` on that node."
+          - exp_labels: {severity: warning, job: c, instance: new, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreefailedjobs
+              summary: "Group billing has failed jobs (at new: 2)"
+              description: "Fix the cause, then run `plumtree-quic failed billing --retry --all` on that node."
+          - exp_labels: {severity: warning, job: c, instance: web, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreefailedjobs
+              summary: "Group billing has failed jobs (at web: 3)"
+              description: "Fix the cause, then run `plumtree-quic failed billing --retry --all` on that node."
+      - eval_time: 20m
+        alertname: PlumtreeFailedJobs
+        exp_alerts:
+          - exp_labels: {severity: warning, job: c, instance: declared, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreefailedjobs
+              summary: "Group billing has failed jobs (at declared: 1)"
+              description: "Fix the cause, then run `plumtree-quic failed billing --retry --all` on that node."
+      - eval_time: 35m
+        alertname: PlumtreeFailedJobs
+        exp_alerts:
+          - exp_labels: {severity: warning, job: c, instance: declared, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreefailedjobs
+              summary: "Group billing has failed jobs (at declared: 1)"
+              description: "Fix the cause, then run `plumtree-quic failed billing --retry --all` on that node."
+          - exp_labels: {severity: warning, job: c, instance: web, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreefailedjobs
+              summary: "Group billing has failed jobs (at web: 4)"
+              description: "Fix the cause, then run `plumtree-quic failed billing --retry --all` on that node."
+      - eval_time: 50m
+        alertname: PlumtreeFailedJobs
+        exp_alerts:
+          - exp_labels: {severity: warning, job: c, instance: declared, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreefailedjobs
+              summary: "Group billing has failed jobs (at declared: 1)"
+              description: "Fix the cause, then run `plumtree-quic failed billing --retry --all` on that node."
 
   - name: one refused job fires, even before the first scrape, but a restart does not
     interval: 1m
@@ -446,7 +526,7 @@ tests:
             exp_annotations:
               runbook: docs/monitoring.md#plumtreegroupmessagesexpiring
               summary: "Messages for group billing have used 80% of their retention at a"
-              description: "They are lost at 100%. Start or add replicas."
+              description: "They are lost at 100%. Start or repair replicas, or retire the group with forget-group."
       - eval_time: 5m
         alertname: PlumtreeGroupMessagesExpiring
         exp_alerts: []
@@ -835,7 +915,7 @@ tests:
             exp_annotations:
               runbook: docs/monitoring.md#plumtreedeadletters
               summary: "New dead letters from charge"
-              description: "Fix the cause, then run `plumtree-quic replay`."
+              description: "Fix the cause, then run `plumtree-quic replay`, or retry the group's failed jobs. Never do both."
       - eval_time: 20m
         alertname: PlumtreeDeadLetters
         exp_alerts: []
@@ -1408,4 +1488,123 @@ tests:
             exp_annotations:
               runbook: docs/monitoring.md#plumtreepublishermissing
               summary: "failed is gone, with unfinished jobs for group billing: 3"
+              description: "Keep its volume, and start a node on its state directory with storage.enabled=true."
+
+  - name: neither an outbox in memory nor undeclared failed jobs count as left behind
+    interval: 1m
+    input_series:
+      - series: 'plumtree_kept_group_pending{job="c", instance="memory", group="billing"}'
+        values: "50x2 stale"
+      - series: 'plumtree_kept_group_failed{job="c", instance="memory", group="billing"}'
+        values: "0x2 stale"
+      - series: 'plumtree_kept_group_replicas{job="c", instance="memory", group="billing"}'
+        values: "0x2 stale"
+      - series: 'plumtree_kept_group_declared{job="c", instance="memory", group="billing"}'
+        values: "0x2 stale"
+      - series: 'plumtree_kept_group_oldest_seconds{job="c", instance="memory", group="billing"}'
+        values: "600x2 stale"
+      - series: 'plumtree_kept_group_retention_used_ratio{job="c", instance="memory", group="billing"}'
+        values: "0x2 stale"
+      - series: 'plumtree_outbox_max_messages{job="c", instance="memory"}'
+        values: "1000x2 stale"
+      - series: 'plumtree_outbox_in_memory{job="c", instance="memory"}'
+        values: "1x2 stale"
+      - series: 'plumtree_kept_group_pending{job="c", instance="failed", group="billing"}'
+        values: "0x2 stale"
+      - series: 'plumtree_kept_group_failed{job="c", instance="failed", group="billing"}'
+        values: "3x2 stale"
+      - series: 'plumtree_kept_group_replicas{job="c", instance="failed", group="billing"}'
+        values: "0x2 stale"
+      - series: 'plumtree_kept_group_declared{job="c", instance="failed", group="billing"}'
+        values: "0x2 stale"
+      - series: 'plumtree_kept_group_oldest_seconds{job="c", instance="failed", group="billing"}'
+        values: "600x2 stale"
+      - series: 'plumtree_kept_group_retention_used_ratio{job="c", instance="failed", group="billing"}'
+        values: "0x2 stale"
+      - series: 'plumtree_outbox_max_messages{job="c", instance="failed"}'
+        values: "1000x2 stale"
+      - series: 'plumtree_outbox_in_memory{job="c", instance="failed"}'
+        values: "0x2 stale"
+      - series: 'plumtree_kept_group_pending{job="c", instance="busy", group="billing"}'
+        values: "4x2 stale"
+      - series: 'plumtree_kept_group_failed{job="c", instance="busy", group="billing"}'
+        values: "3x2 stale"
+      - series: 'plumtree_kept_group_replicas{job="c", instance="busy", group="billing"}'
+        values: "2x2 stale"
+      - series: 'plumtree_kept_group_declared{job="c", instance="busy", group="billing"}'
+        values: "0x2 stale"
+      - series: 'plumtree_kept_group_oldest_seconds{job="c", instance="busy", group="billing"}'
+        values: "600x2 stale"
+      - series: 'plumtree_kept_group_retention_used_ratio{job="c", instance="busy", group="billing"}'
+        values: "0x2 stale"
+      - series: 'plumtree_outbox_max_messages{job="c", instance="busy"}'
+        values: "1000x2 stale"
+      - series: 'plumtree_outbox_in_memory{job="c", instance="busy"}'
+        values: "0x2 stale"
+      - series: 'plumtree_kept_group_pending{job="c", instance="backlog", group="billing"}'
+        values: "50x2 stale"
+      - series: 'plumtree_kept_group_failed{job="c", instance="backlog", group="billing"}'
+        values: "3x2 stale"
+      - series: 'plumtree_kept_group_replicas{job="c", instance="backlog", group="billing"}'
+        values: "2x2 stale"
+      - series: 'plumtree_kept_group_declared{job="c", instance="backlog", group="billing"}'
+        values: "0x2 stale"
+      - series: 'plumtree_kept_group_oldest_seconds{job="c", instance="backlog", group="billing"}'
+        values: "600x2 stale"
+      - series: 'plumtree_kept_group_retention_used_ratio{job="c", instance="backlog", group="billing"}'
+        values: "0.002x2 stale"
+      - series: 'plumtree_outbox_max_messages{job="c", instance="backlog"}'
+        values: "1000x2 stale"
+      - series: 'plumtree_outbox_in_memory{job="c", instance="backlog"}'
+        values: "0x2 stale"
+      - series: 'plumtree_kept_group_pending{job="c", instance="unserved", group="billing"}'
+        values: "7x2 stale"
+      - series: 'plumtree_kept_group_failed{job="c", instance="unserved", group="billing"}'
+        values: "3x2 stale"
+      - series: 'plumtree_kept_group_replicas{job="c", instance="unserved", group="billing"}'
+        values: "0x2 stale"
+      - series: 'plumtree_kept_group_declared{job="c", instance="unserved", group="billing"}'
+        values: "0x2 stale"
+      - series: 'plumtree_kept_group_oldest_seconds{job="c", instance="unserved", group="billing"}'
+        values: "600x2 stale"
+      - series: 'plumtree_kept_group_retention_used_ratio{job="c", instance="unserved", group="billing"}'
+        values: "0x2 stale"
+      - series: 'plumtree_outbox_max_messages{job="c", instance="unserved"}'
+        values: "1000x2 stale"
+      - series: 'plumtree_outbox_in_memory{job="c", instance="unserved"}'
+        values: "0x2 stale"
+      - series: 'plumtree_kept_group_pending{job="c", instance="declared", group="billing"}'
+        values: "0x2 stale"
+      - series: 'plumtree_kept_group_failed{job="c", instance="declared", group="billing"}'
+        values: "3x2 stale"
+      - series: 'plumtree_kept_group_replicas{job="c", instance="declared", group="billing"}'
+        values: "2x2 stale"
+      - series: 'plumtree_kept_group_declared{job="c", instance="declared", group="billing"}'
+        values: "1x2 stale"
+      - series: 'plumtree_kept_group_oldest_seconds{job="c", instance="declared", group="billing"}'
+        values: "600x2 stale"
+      - series: 'plumtree_kept_group_retention_used_ratio{job="c", instance="declared", group="billing"}'
+        values: "0x2 stale"
+      - series: 'plumtree_outbox_max_messages{job="c", instance="declared"}'
+        values: "1000x2 stale"
+      - series: 'plumtree_outbox_in_memory{job="c", instance="declared"}'
+        values: "0x2 stale"
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: PlumtreePublisherMissing
+        exp_alerts:
+          - exp_labels: {severity: critical, job: c, instance: backlog, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreepublishermissing
+              summary: "backlog is gone, with unfinished jobs for group billing: 50"
+              description: "Keep its volume, and start a node on its state directory with storage.enabled=true."
+          - exp_labels: {severity: critical, job: c, instance: declared, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreepublishermissing
+              summary: "declared is gone, with unfinished jobs for group billing: 3"
+              description: "Keep its volume, and start a node on its state directory with storage.enabled=true."
+          - exp_labels: {severity: critical, job: c, instance: unserved, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreepublishermissing
+              summary: "unserved is gone, with unfinished jobs for group billing: 7"
               description: "Keep its volume, and start a node on its state directory with storage.enabled=true."

@@ -5,6 +5,7 @@ instances. This module asks each one through its control socket. It is synchrono
 import the node, so both the commands and a node that serves a client can use it.
 """
 
+import contextlib
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import cast
@@ -31,12 +32,22 @@ from plumtree_quic.instance_dirs import MARKER_FILE
 _CHANGE_TIMEOUT_S = 3_600.0
 
 
+def _list_jobs(path: Path, op: str, group: str, limit: int | None) -> list[JobInfo]:
+    request = {"op": op, "group": group, "limit": limit, "times": True}
+    pages = stream_results(path, request, timeout_s=RESPONSE_TIMEOUT_S)
+    return [job for page in pages for job in unpack_page(page["jobs"], JobInfo)]
+
+
+def _texts(job: JobInfo) -> tuple[str, str]:
+    return str(job.id), unique_text(job.id)
+
+
 @structs.define
 class InstanceJobs:
     """The pending or failed jobs of one group.
 
     Attributes:
-        jobs: by state directory, for each running instance that declares the group.
+        jobs: by state directory, for each running instance that knows the group.
         errors: by state directory, for each running instance that could not be asked or changed.
         stopped: the directories of instances that are not running, but may have jobs.
         counts: by state directory, how many jobs `change` has retried, discarded or canceled.
@@ -56,21 +67,15 @@ class InstanceJobs:
 
         Raises:
             LinkError: no instance is running.
-            ConfigError: no instance declares the group.
+            ConfigError: no instance knows the group.
         """
         list_op = "pending" if op in ("pending", "cancel_pending") else "failed"
-        request = {"op": list_op, "group": group, "limit": limit, "times": True}
-
-        def list_jobs(path: Path) -> list[JobInfo]:
-            pages = stream_results(path, request, timeout_s=RESPONSE_TIMEOUT_S)
-            return [job for page in pages for job in unpack_page(page["jobs"], JobInfo)]
-
         paths = instance_sockets(state_dir, or_containing=(SOCKET_NAME, MARKER_FILE))
-        survey = ask_each(paths, list_jobs)
+        survey = ask_each(paths, lambda path: _list_jobs(path, list_op, group, limit))
         errors = {
             directory: error
             for directory, error in survey.errors.items()
-            if not isinstance(error, ConfigError)  # that instance does not declare the group
+            if not isinstance(error, ConfigError)  # that instance does not know the group
         }
         if not survey.answers:
             raise next(iter((errors or survey.errors).values()))
@@ -91,17 +96,31 @@ class InstanceJobs:
             ConfigError: no instance listed one of the IDs of failed jobs. Nothing was changed.
         """
         if op == "cancel_pending":
-            # Concurrently, because an instance's jobs keep running until it is asked.
-            pool = DaemonThreadPool(len(self.jobs), "plumtree-quic cancel")
-            try:
-                for call in [pool.submit(self._send, each, op, ids) for each in self.jobs]:
-                    call.result()
-            finally:
-                pool.shutdown()
+            self._cancel(ids)
             return
         selections = dict.fromkeys(self.jobs) if ids is None else self._assign(ids)
         for directory, selected in selections.items():
             self._send(directory, op, selected)
+
+    def _cancel(self, ids: Sequence[str] | None) -> None:
+        # Concurrently, because an instance's jobs keep running until it is asked.
+        pool = DaemonThreadPool(len(self.jobs), "plumtree-quic cancel")
+        try:
+            for call in [pool.submit(self._send, at, "cancel_pending", ids) for at in self.jobs]:
+                call.result()
+        finally:
+            pool.shutdown()
+        # An instance that has not declared the group refuses, which matters if it has such a job.
+        refusing = [at for at, error in self.errors.items() if isinstance(error, ConfigError)]
+        for directory in refusing if len(refusing) < len(self.jobs) else ():
+            with contextlib.suppress(PlumtreeError):  # its refusal is reported instead
+                if not self._has_pending(directory, ids):
+                    del self.errors[directory]
+
+    def _has_pending(self, directory: Path, ids: Sequence[str] | None) -> bool:
+        jobs = _list_jobs(directory / SOCKET_NAME, "pending", self.group, None if ids else 1)
+        texts = {text for job in jobs for text in _texts(job)}
+        return bool(texts if ids is None else texts.intersection(ids))
 
     def _send(self, directory: Path, op: str, ids: Sequence[str] | None) -> None:
         payload = b"" if ids is None else pack_ids(ids)
@@ -119,7 +138,7 @@ class InstanceJobs:
             text: directory
             for directory, jobs in self.jobs.items()
             for job in jobs
-            for text in (str(job.id), unique_text(job.id))
+            for text in _texts(job)
         }
         selections: dict[Path, list[str]] = {}
         for job_id in ids:
@@ -143,4 +162,6 @@ class InstanceJobs:
                 raise error
             if all(isinstance(each, NotCovered) for each in self.errors.values()):
                 raise NotCovered(text, cast(NotCovered, error).missing)
+            if not self.counts and all(isinstance(at, ConfigError) for at in self.errors.values()):
+                raise ConfigError(text)
             raise PlumtreeError(text)

@@ -1,4 +1,4 @@
-"""Serves the ops for the pending and failed jobs of declared groups, on both Unix sockets."""
+"""Serves the ops for the pending and failed jobs of queue groups, on both Unix sockets."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""`plumtree-quic failed`: lists, retries and discards the failed jobs of a declared group."""
+"""`plumtree-quic failed`: lists, retries and discards the failed jobs of a queue group."""
 
 import click
 
@@ -28,10 +28,12 @@ def failed(
     payloads: bool,
     as_json: bool,
 ) -> None:
-    """List, retry or discard the failed jobs of GROUP, a group declared with keep_for.
+    """List, retry or discard the failed jobs of GROUP, a durable queue group.
 
     Prints the ID, topic and age of each job, oldest first. To learn why one has failed, search the
-    logs of the workers, the publisher and any named keepers for its ID.
+    logs of the workers, the publisher and any named keepers for its ID. Unless the group is
+    declared with keep_for, failed jobs expire, and are the first to be evicted from a full outbox.
+    If a job was dead-lettered, retry it or replay its letter, never both.
 
     --retry and --discard need --all or IDs. With '-' as the ID, the command reads the first word of
     each line of stdin. Only the node's own user and root may use them, or --payloads. On a named

@@ -134,4 +134,7 @@ def _report_problems(result: InstanceJobs) -> None:
             "left out until it restarts or another instance adopts them",
             err=True,
         )
-    result.raise_errors()
+    try:
+        result.raise_errors()
+    except ConfigError as error:
+        raise PlumtreeError(str(error))  # not a usage error

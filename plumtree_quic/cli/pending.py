@@ -1,4 +1,4 @@
-"""`plumtree-quic pending`: lists and cancels the pending jobs of a declared group."""
+"""`plumtree-quic pending`: lists and cancels the pending jobs of a queue group."""
 
 import click
 
@@ -26,13 +26,14 @@ def pending(
     payloads: bool,
     as_json: bool,
 ) -> None:
-    """List or cancel the pending jobs of GROUP, a group declared with keep_for.
+    """List or cancel the pending jobs of GROUP, a durable queue group.
 
     Prints the ID, topic and age of each job that waits or runs, oldest first.
 
     --cancel needs --all or IDs, and skips the IDs that are no longer pending. With '-' as the ID,
     the command reads the first word of each line of stdin. A job that has started is not
-    interrupted. Only the node's own user and root may use --cancel and --payloads.
+    interrupted. Only the node's own user and root may use --cancel and --payloads. Only a node
+    that has declared the group with keep_for can cancel jobs.
 
     Publishers keep the jobs, so run this on each publisher's host. It covers all running instances
     that share the state directory. If the group's keepers declare publishers, run it on one keeper.
