@@ -93,7 +93,8 @@ class InstanceJobs:
         """Send "retry_failed", "discard_failed" or "cancel_pending" to the instances.
 
         Raises:
-            ConfigError: no instance listed one of the IDs of failed jobs. Nothing was changed.
+            ConfigError: no instance listed one of the IDs of failed jobs, or none has declared the
+                group whose jobs are to be canceled. Nothing was changed.
         """
         if op == "cancel_pending":
             self._cancel(ids)
@@ -110,12 +111,21 @@ class InstanceJobs:
                 call.result()
         finally:
             pool.shutdown()
-        # An instance that has not declared the group refuses, which matters if it has such a job.
-        refusing = [at for at, error in self.errors.items() if isinstance(error, ConfigError)]
-        for directory in refusing if len(refusing) < len(self.jobs) else ():
+        refusing = (at for at, error in self.errors.items() if isinstance(error, ConfigError))
+        undeclared = [each for each in refusing if not self._declares(each)]
+        if len(undeclared) == len(self.jobs.keys() | self.errors):
+            raise self.errors[min(undeclared)]
+        # Their refusal matters only if they have one of the jobs.
+        for directory in undeclared:
             with contextlib.suppress(PlumtreeError):  # its refusal is reported instead
                 if not self._has_pending(directory, ids):
                     del self.errors[directory]
+
+    def _declares(self, directory: Path) -> bool:
+        """Canceling no job at all needs a declaration too."""
+        probe = InstanceJobs(self.group)
+        probe._send(directory, "cancel_pending", ())
+        return not isinstance(probe.errors.get(directory), ConfigError)
 
     def _has_pending(self, directory: Path, ids: Sequence[str] | None) -> bool:
         jobs = _list_jobs(directory / SOCKET_NAME, "pending", self.group, None if ids else 1)
@@ -162,6 +172,4 @@ class InstanceJobs:
                 raise error
             if all(isinstance(each, NotCovered) for each in self.errors.values()):
                 raise NotCovered(text, cast(NotCovered, error).missing)
-            if not self.counts and all(isinstance(at, ConfigError) for at in self.errors.values()):
-                raise ConfigError(text)
             raise PlumtreeError(text)

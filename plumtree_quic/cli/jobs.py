@@ -134,7 +134,4 @@ def _report_problems(result: InstanceJobs) -> None:
             "left out until it restarts or another instance adopts them",
             err=True,
         )
-    try:
-        result.raise_errors()
-    except ConfigError as error:
-        raise PlumtreeError(str(error))  # not a usage error
+    result.raise_errors()

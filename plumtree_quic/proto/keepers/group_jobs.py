@@ -12,7 +12,7 @@ from plumtree_quic.proto.keepers.ledger import Ledger
 
 @structs.frozen
 class GroupJobs:
-    """A view for the operator. If the group is declared, `ledgers` are those of its replicas."""
+    """A view for the operator. `ledgers` can include replicas that `declared` does not admit."""
 
     declared: DeclaredGroup | None
     ledgers: Sequence[Ledger]
@@ -44,6 +44,13 @@ class GroupJobs:
         if self.declared is not None and self.declared.topics.find(topic):
             return True
         return any(each.topics.find(topic) for each in self.ledgers if each.failed)
+
+    def is_foreign(self, stream: Process, seq: int) -> bool:
+        """Whether a job has failed only on replicas that the declaration does not admit."""
+        if (declared := self.declared) is None:
+            return False
+        lists = [declared.failed, *(each.failed for each in declared.ledgers)]
+        return not any(each.inside(stream, [(seq, seq)]) for each in lists)
 
     def clear_failed(
         self, stream: Process, ranges: Sequence[Range], *, is_retried: bool = False

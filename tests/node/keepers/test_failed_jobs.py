@@ -485,6 +485,19 @@ async def test_failure_that_is_evicted_early_is_reported_unless_keepers_have_it(
         assert shop.losses == ({} if is_kept else {"kept_dropped": 20})
 
 
+@pytest.mark.parametrize("is_kept", [True, False])
+@virtual
+async def test_failure_just_before_an_exit_is_reported_unless_keepers_have_it(is_kept):
+    async with failing(keepers="/node/keeper") as shop:
+        await shop.keeper("a", publishers="/node/web" if is_kept else "/node/other")
+        await shop.begin()
+        await shop.publish(3)
+        await asyncio.sleep(0.3)
+        await stop(shop.web)
+        await asyncio.sleep(120)
+        assert shop.losses == ({} if is_kept else {"kept_dropped": 3})
+
+
 @pytest.mark.parametrize("confirms", [True, False])
 @pytest.mark.parametrize("clear", ["cancel_pending", "discard_failed"])
 @virtual
@@ -504,3 +517,88 @@ async def test_publisher_does_not_revive_what_a_keeper_has_cleared(clear, confir
         await asyncio.sleep(SETTLED_S)
         assert (shop.calls, await listed(shop.web), await shop.web.pending("g")) == ([], [], [])
     assert not shop.losses
+
+
+@pytest.mark.parametrize("is_kept", [True, False])
+@virtual
+async def test_failure_that_the_keepers_have_yet_to_claim_survives_a_restart(is_kept):
+    disk = Disk()
+    async with failing(keepers="/node/keeper") as shop:
+        await shop.keeper("a", publishers="/node/web" if is_kept else "/node/other")
+        await shop.begin(store=disk)
+        await shop.publish(3)
+        await asyncio.sleep(0.5)
+        await shop.restart(disk)
+        assert await listed(shop.web) == ([] if is_kept else [0, 1, 2])
+        await shop.restart(disk)
+        assert await listed(shop.web) == ([] if is_kept else [0, 1, 2])
+    assert not shop.losses
+
+
+@virtual
+async def test_sibling_adopts_failures_that_the_keepers_have_yet_to_claim(tmp_path):
+    async with instances(tmp_path, durable=None, keepers="/node/keeper") as shop:
+
+        async def decline(_worker, _message):
+            raise ValueError("declined")
+
+        shop.before_call = decline
+        first = await shop.start(1, topics=None)
+        second = await shop.start(2, topics=None)
+        await shop.add(1)
+        await asyncio.sleep(5)
+        await shop.publish(2, node=second, interval_s=5)
+        assert (await listed(second), await second.pending("g")) == ([], [])
+        await stop(second)
+        await asyncio.sleep(ADOPTED_S + 330)
+        assert await listed(first) == [0, 1]
+    assert not shop.losses
+
+
+# --- other arrangements ---------------------------------------------------------------------------
+
+
+@virtual
+async def test_worker_lists_the_failures_of_its_own_jobs():
+    async with failing() as shop:
+        (worker,) = await shop.add(1)
+        await shop.fail(3, node=worker.node)
+        assert await listed(worker.node) == [0, 1, 2]
+        shop.declined = ()
+        assert await worker.node.retry_failed("g") == 3
+        await asyncio.sleep(SETTLED_S)
+        assert sorted(shop.calls) == [0, 1, 2]
+    assert not shop.losses
+
+
+@virtual
+async def test_failure_after_the_publisher_has_gone_is_reported_by_the_worker():
+    async with failing() as shop:
+        await shop.begin()
+        shop.replicas[0].gate.clear()
+        await shop.publish(3)
+        await stop(shop.web)
+        await asyncio.sleep(5)
+        shop.replicas[0].gate.set()
+        await asyncio.sleep(120)
+    assert shop.losses.total() == 3
+
+
+@pytest.mark.parametrize("dead_letter", [None, "failed.orders"])
+@virtual
+async def test_every_failure_is_listed_while_workers_are_replaced(dead_letter):
+    async with failing(dead_letter=dead_letter, call_s=0.2) as shop:
+        shop.declined = range(0, 300, 3)
+        await shop.begin(3)
+        publishing = asyncio.create_task(shop.publish(300, interval_s=0.1))
+        for number in range(6):
+            await asyncio.sleep(3)
+            await shop.add(1)
+            if number % 2:
+                shop.crash(shop.replicas[0])
+            else:
+                await shop.stop(shop.replicas[0])
+        await publishing
+        await asyncio.sleep(120)
+        assert shop.missing == await listed(shop.web) == list(shop.declined)
+        assert not shop.losses
