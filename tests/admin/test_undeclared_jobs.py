@@ -7,9 +7,11 @@ import shutil
 import pytest
 
 from plumtree_quic import AsyncClient, Client, ConfigError, MemoryStore, PlumtreeError, SqliteStore
+from plumtree_quic.admin.http import HttpServer
 from plumtree_quic.admin.metrics import render
 from tests.admin.test_failed_jobs import client, command, failed_ids  # noqa: F401
 from tests.rigs import inside, nodes
+from tests.rigs.browser import CHROMIUM, browser
 from tests.rigs.failed_jobs import broken_replica, declaring, fail_jobs
 from tests.rigs.waiting import WAIT_S, until
 from tests.rigs.workers import publish
@@ -59,6 +61,22 @@ async def test_status_and_metrics_count_failed_jobs(pki, tmp_path, command):
         (group,) = json.loads((await command("status", "--json"))[1])["kept_groups"]
         assert (group["failed"], group["is_declared"]) == (3, False)
         await until(lambda: b'plumtree_kept_group_failed{group="g"} 3.0' in render(node)[0])
+
+
+@pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")
+async def test_live_page_shows_failed_jobs(pki, tmp_path):
+    async with (
+        publisher(pki, tmp_path / "state") as node,
+        broken_replica(pki, node),
+        browser(tmp_path / "profile") as tab,
+    ):
+        server = HttpServer(node, "127.0.0.1:0")
+        await server.start()
+        await fail_jobs(node, 2)
+        await tab.show(f"http://{server.address}/", width=360)
+        await tab.wait_for("byId('subscribers').innerText.includes('2 failed jobs to retry')")
+        assert (await tab.value("byId('subscribers').innerText")).startswith("durable group g")
+        await server.close()
 
 
 @pytest.mark.parametrize("kind", ["none", "memory", "disk"])

@@ -24,7 +24,8 @@ INITIAL_DELAY_S = 0.001
 EXPIRED = "it expired on this node, which has no record that a replica accepted it"
 # Waiting cannot change these.
 FINAL_REASONS = (DROPPED, EXPIRED)
-# A dead letter holds its job's slot for up to this long. After a timeout, none waits for a while.
+# A dead letter holds its job's slot for up to this long. After a timeout, its group's letters do
+# not wait for a while.
 LETTER_TIMEOUT_S = 2.0
 LETTER_PAUSE_S = 30.0
 _Messages = tuple[Process, int, int]  # a stream, and the first and last number
@@ -37,7 +38,7 @@ class Acceptance:
     _keeper: Keeper
     _streams: Streams
     _check_running: Callable[[], object]
-    _letters_wait_from: float = -inf
+    _letters_wait_from: dict[str, float] = attrs.field(factory=dict)  # by the sending group
 
     async def wait(
         self,
@@ -75,13 +76,14 @@ class Acceptance:
         """Return whether a worker of any durable group but `sender` soon accepts a dead letter."""
         directory = self._keeper.directory
         now = time.monotonic()
-        deadline = now + LETTER_TIMEOUT_S if now >= self._letters_wait_from else now
+        may_wait = now >= self._letters_wait_from.get(sender, -inf)
+        deadline = now + LETTER_TIMEOUT_S if may_wait else now
         delay_s = 0.0
         while True:
             self._check_running()
             self._keeper.holdings.flush()
             readers = (each for each in directory.groups if each.ledger.name != sender)
-            groups = [each for each in readers if each.replicas and each.ledger.takes(topic)]
+            groups = [each for each in readers if _reads(each, topic)]
             reasons = [each.refusal(*messages) for each in groups]
             if "" in reasons:
                 return True
@@ -89,8 +91,8 @@ class Acceptance:
             if not is_ungreeted and all(each == DROPPED for each in reasons):
                 return False
             if (remaining_s := deadline - time.monotonic()) <= 0:
-                if deadline > now:
-                    self._letters_wait_from = deadline + LETTER_PAUSE_S
+                if may_wait:
+                    self._letters_wait_from[sender] = deadline + LETTER_PAUSE_S
                 return False
             delay_s = await self._ask(groups, delay_s, remaining_s)
 
@@ -132,3 +134,10 @@ class Acceptance:
         stream, first, last = messages
         is_retained = self._keeper.holdings.archive.has(stream, (first, last))
         return not is_retained and self._streams.last_seen().get(stream, 0) >= last
+
+
+def _reads(group: KeptGroup, topic: str) -> bool:
+    """Any member can advertise a group, but only one that may read a letter can take it."""
+    ledger = group.ledger
+    is_taken = bool(group.replicas) and ledger.takes(topic)
+    return is_taken and ledger.host.may_read(ledger.identity, topic)

@@ -120,6 +120,38 @@ async def test_jobs_stay_listed_while_the_durable_reader_is_full():
         await stop(reader)
 
 
+@virtual
+async def test_full_reader_does_not_list_the_jobs_of_another_group():
+    async with failing(dead_letter=LETTERS) as shop:
+        await shop.begin()
+
+        async def decline(_message):
+            raise ValueError("declined")
+
+        worker = shop.replicas[0].node
+        worker.subscriber("mails", decline, group="mail", dead_letter="failed.mails")
+        await read_letters(shop, topic="failed.mails", group="postmaster")
+        reader = shop.node("audit", config=PlumtreeConfig.lan(group_max_messages=4))
+        await reader.start()
+        gate = asyncio.Event()
+        await read_letters(shop, reader, gate=gate, group="audit")
+        await shop.publish(10, interval_s=0.5)
+        await shop.fail(3, topic="mails")
+        assert await listed(shop.web)
+        assert await listed(shop.web, "mail") == []
+        gate.set()
+
+
+@virtual
+async def test_letter_does_not_wait_for_a_group_that_may_not_read_it(tmp_path):
+    (policy := tmp_path / "policy.toml").write_text(policy_text(["web", "billing"]))
+    async with failing(policy, topic="pay.cards", dead_letter="pay.failed") as shop:
+        await shop.begin()
+        await read_letters(shop, topic="*.failed", group="audit", durable=True)
+        await shop.publish(1, interval_s=1)
+        assert await listed(shop.web) == [0]
+
+
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.parametrize("reader", [{}, {"group": "audit"}])
 @virtual

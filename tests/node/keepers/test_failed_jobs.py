@@ -572,6 +572,22 @@ async def test_worker_lists_the_failures_of_its_own_jobs():
 
 
 @virtual
+async def test_failure_on_replicas_that_are_not_declared_is_retried_only_by_id():
+    async with failing() as shop:
+        await shop.begin(store=Disk())
+        shop.web.keep_for("g", topics="orders", replicas="/node/shipping")
+        await shop.fail(2)
+        assert (await listed(shop.web), kept(shop.web).failed) == ([0, 1], 2)
+        shop.declined = ()
+        with pytest.raises(NotAllowed, match="keep_for does not admit"):
+            await shop.web.retry_failed("g")
+        assert await shop.web.retry_failed("g", [(await shop.web.failed("g"))[0].id]) == 1
+        assert await shop.web.discard_failed("g") == 1
+        await asyncio.sleep(SETTLED_S)
+        assert (shop.calls, await listed(shop.web)) == ([0], [])
+
+
+@virtual
 async def test_failure_after_the_publisher_has_gone_is_reported_by_the_worker():
     async with failing() as shop:
         await shop.begin()
