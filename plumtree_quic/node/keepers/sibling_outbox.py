@@ -71,6 +71,8 @@ class SiblingOutbox:
         self.owed: SeqSets[Process] = SeqSets()
         for group in directory.groups:
             ledger = group.ledger
+            if ledger.name in self.corrupt_names:
+                ledger.recover_failed(lambda stream: self._held.get(stream, Intervals()))
             self.owed.merge(
                 (at, ledger.pending.outside(at, [ledger.confirmed])) for at in ledger.pending
             )

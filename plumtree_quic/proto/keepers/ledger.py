@@ -310,6 +310,12 @@ class Ledger:
             self.is_changed = True
         return size_of(listed)
 
+    def recover_failed(self, held: Callable[[Process], Intervals]) -> None:
+        """List the failed jobs that are still `held`, because their declared group is corrupt."""
+        for stream in filter(self.host.is_own, self.dropped):
+            self.failed.add(stream, self.dropped.inside(stream, held(stream).ranges()))
+        self.is_changed = True
+
     def release_failed(self, stream: Process, ranges: Sequence[Range]) -> None:
         """Remove listed and unsettled jobs, because another record has them."""
         self.settle(stream, ranges)
