@@ -71,7 +71,7 @@ def check(documents, table):
 
 async def add_application(node, other):
     """Give each list in the node's status an entry."""
-    Worker(node, "mail", group="mail")
+    Worker(node, "mail", group="mail", durable=False)  # "g" must be the only kept group
     node.shared_map("flags")
     node.handler("echo", lambda request: request.payload)
     await other.request(node.id, b"", handler="echo", timeout=WAIT_S)
