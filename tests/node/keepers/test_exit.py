@@ -310,10 +310,10 @@ async def test_stopping_publisher_hands_its_jobs_to_a_worker_that_has_just_start
         assert (sorted(shop.calls), shop.losses) == (list(range(5)), {})
 
 
-@pytest.mark.parametrize("overlaps", [True])
+@pytest.mark.parametrize("overlaps", [False, True])
 @pytest.mark.parametrize("loss", [0, 0.1])
 @virtual
-async def test_scripts_during_a_deploy_raise_only_for_jobs_that_do_not_run(overlaps, loss):
+async def test_scripts_during_a_deploy_raise_for_the_jobs_that_do_not_run(overlaps, loss):
     async def deploy():
         await asyncio.sleep(1)
         if overlaps:
@@ -340,7 +340,9 @@ async def test_scripts_during_a_deploy_raise_only_for_jobs_that_do_not_run(overl
         _, *errors = await asyncio.gather(deploy(), *map(run_script, range(16)))
         await asyncio.sleep(10)
         stranded = [number for number, has_raised in enumerate(errors) if has_raised]
-        assert sorted(shop.calls + stranded) == list(range(16))
+        assert {*shop.calls, *stranded} == set(range(16))
+        # With packet loss, a script can exit before it hears of a worker that has just started.
+        assert loss or len(shop.calls + stranded) == 16
         assert shop.losses.total() == len(stranded)
         assert not (overlaps and stranded)
 
