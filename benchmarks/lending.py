@@ -90,7 +90,7 @@ async def run(case: Case) -> dict[str, float]:
         await publisher.start()
         workers = [net.node(f"worker#{number}") for number in range(case.replicas)]
         for worker in workers:
-            worker.subscriber("jobs", work, group="jobs", concurrency=case.slots)
+            worker.subscriber("jobs", work, group="jobs", concurrency=case.slots, durable=False)
         await asyncio.gather(*(each.start() for each in workers))
         await asyncio.sleep(SETTLE_S)
         profile = cProfile.Profile()
