@@ -26,6 +26,10 @@ def limited(**limits):
     return PlumtreeConfig.lan(max_message_size=1 << 20, storage=StorageConfig(**limits))
 
 
+async def decline_all(_worker, _message):
+    raise ValueError("declined")
+
+
 # --- the list -------------------------------------------------------------------------------------
 
 
@@ -250,6 +254,21 @@ async def test_sibling_adopts_the_list_without_the_cleared_jobs(tmp_path, declar
         assert (await listed(first), await listed(second)) == ([], [])
         assert sorted(shop.calls) == [1, 2, 3]
     assert not shop.losses
+
+
+@virtual
+async def test_sibling_adopts_the_failed_jobs_of_a_corrupt_declaration(tmp_path):
+    async with instances(tmp_path, durable=None) as shop:
+        shop.before_call = decline_all
+        first = await shop.start(1)
+        second = await shop.start(2)
+        await shop.add(1)
+        await shop.publish(2, node=second, interval_s=5)
+        await shop.stop()
+        await stop(second)
+        shop.disk(2).put_outbox_value("declared g", b"")
+        await asyncio.sleep(ADOPTED_S)
+        assert await listed(first) == [0, 1]
 
 
 @pytest.mark.parametrize("is_rolling", [False, True])
@@ -538,11 +557,7 @@ async def test_failure_that_the_keepers_have_yet_to_claim_survives_a_restart(is_
 @virtual
 async def test_sibling_adopts_failures_that_the_keepers_have_yet_to_claim(tmp_path):
     async with instances(tmp_path, durable=None, keepers="/node/keeper") as shop:
-
-        async def decline(_worker, _message):
-            raise ValueError("declined")
-
-        shop.before_call = decline
+        shop.before_call = decline_all
         first = await shop.start(1, topics=None)
         second = await shop.start(2, topics=None)
         await shop.add(1)
