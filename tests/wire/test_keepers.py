@@ -12,7 +12,7 @@ from plumtree_quic.messages import keepers
 from plumtree_quic.messages.groups import ForwardedBundle, Mark, Suspicion
 from plumtree_quic.messages.keepers import Answer, Offer, Progress, Question, SavedLedger, Shape
 from plumtree_quic.wire import keepers as codec
-from plumtree_quic.wire.values import MAX_EPOCH, MAX_SEQ
+from plumtree_quic.wire.values import MAX_EPOCH, MAX_MILLISECONDS, MAX_SEQ
 
 API = NodeId("spiffe://shop/api#1")
 STREAM = (member_key(API), 7)
@@ -113,11 +113,14 @@ def test_largest_answer_fits_in_one_frame():
     stream, share = (STREAM[0], MAX_EPOCH), keepers.MAX_RANGES // keepers.MAX_QUESTIONS
     ranges = ((MAX_SEQ, MAX_SEQ),) * share
     size = keepers.MAX_SHAPE_BYTES // keepers.MAX_SHAPE_PATTERNS + 1
+    age = keepers.Age(MAX_MILLISECONDS, MAX_MILLISECONDS)
+    progress = Progress(stream, MAX_SEQ, MAX_SEQ, 2 * ranges, ranges, ranges, ranges[: share // 2])
     answer = attrs.evolve(
         ANSWER,
-        progress=(Progress(stream, MAX_SEQ, MAX_SEQ, 2 * ranges, ranges, ranges),)
-        * keepers.MAX_QUESTIONS,
+        progress=(progress,) * keepers.MAX_QUESTIONS,
         announced=((Mark(stream, stream, Suspicion.POISON), ranges[:1]),) * keepers.MAX_ANNOUNCED,
-        shape=Shape(("t" * size,) * keepers.MAX_SHAPE_PATTERNS, (), is_named=True),
+        shape=Shape(("t" * size,) * keepers.MAX_SHAPE_PATTERNS, (), is_named=True, age=age),
+        idle_s=MAX_SEQ,
+        waits_for=("g" * 48,) * keepers.MAX_AWAITED_GROUPS,
     )
     assert len(codec.pack_answer(answer)) <= wire.MAX_PAYLOAD_BYTES
