@@ -1,7 +1,8 @@
 """Memory limits for local clients: processes that use a node through its Unix sockets.
 
 `MemoryBudget` limits the total size of large calls (requests above `LARGE_FRAME_BYTES`) in
-progress, on both sockets. `ReplyBacklog` limits the total size of a client's unread replies.
+progress, on both sockets. `ReplyBacklog` limits the total size of a client's unread replies,
+and `WaitingRoom` that of its broadcasts that wait for a topic's consumers.
 """
 
 import asyncio
@@ -15,6 +16,10 @@ _MIN_FRAME_BYTES = 8 << 20
 # A large frame must arrive within a grace period plus its transfer time at this rate.
 _UPLOAD_GRACE_S = 5.0
 _MIN_UPLOAD_BYTES_PER_S = 10_000_000
+# Each client may have this much in waiting broadcasts, whatever the others do.
+OWN_WAITING_BYTES = 4 << 20
+# Roughly the memory of a waiting call's task, coroutines and timer.
+WAITING_OVERHEAD_BYTES = 8 << 10
 
 
 def upload_timeout(size: int) -> float:
@@ -34,10 +39,16 @@ class MemoryBudget:
         self.share_bytes = self._available_bytes // 2
         self._waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
 
+    def try_acquire(self, size: int) -> bool:
+        """Reserve `size` bytes if they are available now, and return whether they were."""
+        if self._waiters or size > self._available_bytes:
+            return False
+        self._available_bytes -= size
+        return True
+
     async def acquire(self, size: int) -> None:
         """Reserve `size` bytes, waiting until they are available. Waiters are served in order."""
-        if not self._waiters and size <= self._available_bytes:
-            self._available_bytes -= size
+        if self.try_acquire(size):
             return
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiters.append((size, waiter))
@@ -61,6 +72,40 @@ class MemoryBudget:
             requested_bytes, waiter = self._waiters.popleft()
             self._available_bytes -= requested_bytes
             waiter.set_result(None)
+
+
+class WaitingRoom:
+    """One client's broadcasts that wait for a topic's consumers, and so give up their slots.
+
+    Beyond OWN_WAITING_BYTES they use `shared`, which must not be the budget of the running calls.
+    """
+
+    def __init__(self, shared: MemoryBudget) -> None:
+        self._shared = shared
+        self._bytes = 0
+        self._sizes: dict[int, int] = {}  # by call number
+
+    def enter(self, number: int, size: int) -> bool:
+        """Add a call if it fits, and return whether it did."""
+        size += WAITING_OVERHEAD_BYTES
+        borrowed = _borrowed(self._bytes + size)
+        if borrowed > self._shared.share_bytes:
+            return False
+        if not self._shared.try_acquire(borrowed - _borrowed(self._bytes)):
+            return False
+        self._sizes[number] = size
+        self._bytes += size
+        return True
+
+    def leave(self, number: int) -> None:
+        """Remove a call that has entered."""
+        borrowed = _borrowed(self._bytes)
+        self._bytes -= self._sizes.pop(number)
+        self._shared.release(borrowed - _borrowed(self._bytes))
+
+
+def _borrowed(waiting_bytes: int) -> int:
+    return max(0, waiting_bytes - OWN_WAITING_BYTES)
 
 
 class ReplyBacklog:

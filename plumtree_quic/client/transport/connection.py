@@ -221,7 +221,10 @@ class Connection:
         all_denied = True
         while self._untried_paths:
             session = Session(
-                self._untried_paths.pop(), self.driver.flush_soon, self._on_session_change
+                self._untried_paths.pop(),
+                self.driver.flush_soon,
+                self._on_session_change,
+                self.driver.now,
             )
             file_id = _file_id(session.path)
             try:
@@ -339,6 +342,8 @@ class Connection:
                 elif call.end_position:  # the call has left the send queue
                     text = f"the node at {session.path} timed out; the call may still be executed"
                     session.cancel(call, TimedOut(text))
+                elif call.wait_reason:
+                    session.cancel(call, call.wait_error())
                 else:
                     text = f"the node at {session.path} is busy or not responding"
                     session.cancel(call, LinkError(f"{text}; nothing was sent"))

@@ -7,6 +7,7 @@ caller. See proto/keepers/pace.py.
 
 import asyncio
 import time
+from bisect import bisect_left, insort
 from collections.abc import Callable, Collection, Iterator
 from itertools import islice
 from math import inf
@@ -20,6 +21,7 @@ from plumtree_quic.node.keepers.holdings import Holdings
 from plumtree_quic.node.keepers.outbox_pools import Pool
 from plumtree_quic.proto.keepers.directory import Directory
 from plumtree_quic.proto.keepers.kept_group import KeptGroup
+from plumtree_quic.proto.keepers.pace import WAITING_S
 from plumtree_quic.security.policy import Policy
 
 # A group may hold this many times the room that is left, like a port in a switch's shared buffer.
@@ -29,14 +31,16 @@ _TIGHT_SHARE = MAX_MULTIPLE / (MAX_MULTIPLE + 1)
 # Groups that wait for each other may overdraw the outbox up to this share before they lose jobs.
 CYCLE_SHARE = 2.0
 POLL_INTERVAL_S = 0.05
+# With many topics waiting, each is checked less often, so that they do not keep the node busy.
+MAX_CHECKS_PER_S = 1_000
+MAX_POLL_INTERVAL_S = WAITING_S / 2
 
 
 @structs.define(eq=False)
 class _Line:
-    """The calls that wait with one topic. Only the first of them polls."""
+    """The calls that wait with one topic, sorted by ticket. Only the first of them polls."""
 
-    lock: asyncio.Lock = attrs.field(factory=asyncio.Lock)
-    length: int = 0
+    turns: list[tuple[int, asyncio.Event]] = attrs.field(factory=list)
     awaited: Collection[KeptGroup] = ()
 
 
@@ -64,7 +68,8 @@ class OutboxWait:
     is_active: bool = False
     _full: Collection[KeptGroup] = ()
     # By topic and calling group, so that a call that must go ahead is not behind one that must not.
-    _lines: dict[tuple[str, str], _Line] = attrs.field(factory=dict)
+    _lines: dict[str, dict[str, _Line]] = attrs.field(factory=dict)
+    _polled_at: float = -inf
 
     # --- which groups are full --------------------------------------------------------------------
 
@@ -132,53 +137,76 @@ class OutboxWait:
 
     # --- broadcasts -------------------------------------------------------------------------------
 
-    def must_wait(self, topic: str) -> bool:
-        """Return whether a new broadcast on `topic` must first await `wait_for_room`."""
-        is_queued = any(each == topic for each, _ in self._lines)
-        return is_queued or self.is_full(topic)
+    def must_wait(self, topic: str, ticket: float = inf) -> bool:
+        """Return whether a broadcast on `topic` must first await `wait_for_room`.
 
-    def is_full(self, topic: str) -> bool:
-        """Like `must_wait`, for a broadcast that has had its turn."""
-        if not any(each.ledger.topics.find(topic) for each in self._full):
+        Tickets give the order of the calls. A call keeps its ticket while it waits for something
+        else, such as the send buffer, so it does not lose its place.
+        """
+        if topic not in self._lines and not any(at.ledger.topics.find(topic) for at in self._full):
             return False
-        return self._is_open() and bool(self._blocking(topic, self._calling_group()))
+        caller = self._calling_group()
+        line = self._lines.get(topic, {}).get(caller)
+        if line is not None and line.turns[0][0] < ticket:
+            return True
+        return self._is_open() and bool(self._blocking(topic, caller))
 
     def describe(self, topic: str) -> str:
         """Return why a broadcast on `topic` waits."""
-        groups = (each.ledger for each in self._full if each.ledger.topics.find(topic))
-        name = next((f"group {each.name!r}" for each in groups), "a queue group")
+        groups = self._blocking(topic, self._calling_group())
+        groups += [at for line in self._lines.get(topic, {}).values() for at in line.awaited]
+        name = f"group {groups[0].ledger.name!r}" if groups else "a queue group"
         return f"the jobs of {name} kept the outbox full"
 
-    async def wait_for_room(self, topic: str) -> None:
-        """Wait until the groups on `topic` may get more jobs. Calls go on in their order."""
-        key = (topic, caller := self._calling_group())
-        line = self._lines.setdefault(key, _Line())
-        line.length += 1
+    async def wait_for_room(self, topic: str, ticket: int) -> None:
+        """Wait until the groups on `topic` may get more jobs, and no earlier call is waiting."""
+        caller = self._calling_group()
+        lines = self._lines.setdefault(topic, {})
+        line = lines.setdefault(caller, _Line())
+        turn = asyncio.Event()
+        insort(line.turns, (ticket, turn))
         try:
-            async with line.lock:
-                while self._is_open() and (blocking := self._blocking(topic, caller)):
+            while True:
+                if line.turns[0][1] is not turn:
+                    turn.clear()
+                    await turn.wait()
+                elif self._is_open() and (blocking := self._blocking(topic, caller)):
                     line.awaited = blocking
                     await self._poll(blocking)
+                else:
+                    return
         finally:
-            line.length -= 1
-            if not line.length:
-                del self._lines[key]
+            del line.turns[bisect_left(line.turns, (ticket,))]
+            if line.turns:
+                line.turns[0][1].set()
+            else:
+                del lines[caller]
+            if not lines:
+                del self._lines[topic]
 
     async def _poll(self, groups: Collection[KeptGroup]) -> None:
+        now = time.monotonic()
         for group in groups:
-            group.pace.waited_at = time.monotonic()
-        poll_at = time.monotonic() + POLL_INTERVAL_S
-        await self._answered.wait(POLL_INTERVAL_S)
-        if time.monotonic() >= poll_at:
+            group.pace.waited_at = now
+        poll_at = now + POLL_INTERVAL_S
+        if (pause_s := len(self._lines) / MAX_CHECKS_PER_S) > POLL_INTERVAL_S:
+            await asyncio.sleep(min(pause_s, MAX_POLL_INTERVAL_S))
+        else:
+            await self._answered.wait(POLL_INTERVAL_S)
+        now = time.monotonic()
+        if now >= poll_at:
             for group in groups:
                 self._wake(group)
-        self._holdings.flush()
-        self._holdings.update_outbox()
+        # An answer updates the outbox too. This notices a group that has stopped answering.
+        if now >= self._polled_at + POLL_INTERVAL_S:
+            self._polled_at = now
+            self._holdings.flush()
+            self._holdings.update_outbox()
 
     def waits_for(self, caller: str) -> tuple[str, ...]:
         """Return `Answer.waits_for` for one of this node's groups."""
-        lines = (line for (_, each), line in self._lines.items() if each == caller)
-        groups = [group for line in lines for group in line.awaited]
+        lines = (each[caller] for each in self._lines.values() if caller in each)
+        groups = dict.fromkeys(group for line in lines for group in line.awaited)
         names = [each.ledger.name for each in groups]
         names += [name for each in groups for name in each.pace.waits_for]
         return tuple(islice(dict.fromkeys(names), MAX_AWAITED_GROUPS))

@@ -2,16 +2,17 @@
 
 import asyncio
 import contextlib
+import itertools
 import math
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from threading import get_ident
 from typing import TYPE_CHECKING, NoReturn, TypeVar
 
 import attrs
 
-from plumtree_quic import wire
+from plumtree_quic import structs, wire
 from plumtree_quic.api.dead_letters import (
     SOURCE_TOPIC_HEADER,
     replay_filter,
@@ -49,12 +50,42 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 OnSequenced = Callable[[int, int], None]
 """Called with the first and last sequence numbers assigned to a batch of messages."""
+OnWait = Callable[[str], None]
+"""Called with the reason when a broadcast starts to wait for its topic's consumers."""
 
 TOPIC_CACHE_SIZE = 1_024
 # A loop whose batches have this many messages soon fills a bundle, and yields then. Yielding sooner
 # sends the batch, which at full speed adds a third to the bundles that are signed and verified.
 BULK_MESSAGES = 64
 BULK_YIELD_DELAY_S = 0.04
+
+
+@structs.define(eq=False)
+class _Turn:
+    """A call's attempt to send its next batch or large message.
+
+    Attributes:
+        ticket: see `OutboxWait.must_wait`. None if the call needs no room in the outbox.
+    """
+
+    topic: str
+    ticket: int | None
+    deadline: float
+    sent_count: int
+    total_count: int
+    on_wait: OnWait | None
+
+    @property
+    def progress_text(self) -> str:
+        """How far `broadcast_many` got, as a suffix for an error message."""
+        if self.total_count == 1:
+            return ""
+        counts = f"{self.sent_count} of {self.total_count}"
+        return f"; the first {counts} messages were sent, and no later ones"
+
+    def timeout_text(self, reason: str) -> str:
+        """Return the error message for a wait that ends before this attempt has sent anything."""
+        return reason + (self.progress_text or "; nothing was sent")
 
 
 @attrs.define(eq=False, repr=False)
@@ -88,6 +119,8 @@ class Broadcaster:
     _policy: Policy | None = None
     # The thread in which a broadcast last found the node's event loop running.
     _thread_id: int = 0
+    # See `OutboxWait.must_wait`.
+    _tickets: Iterator[int] = attrs.field(factory=itertools.count)
     publisher: Publisher = attrs.field(init=False)
     _provenance: ProvenanceLog = attrs.field(init=False)
     _backpressure: SubscriberBackpressure = attrs.field(init=False)
@@ -145,6 +178,7 @@ class Broadcaster:
         source: Message | None = None,
         ignores_drain: bool = False,
         awaits_store: bool = True,
+        on_wait: OnWait | None = None,
     ) -> Awaitable[Receipt]:
         """Validate the arguments of `Node.broadcast`, and return an awaitable that publishes.
 
@@ -163,6 +197,8 @@ class Broadcaster:
         send = self._send if self._spans is None else self._send_traced
         if ignores_drain or not awaits_store:
             send = partial(send, ignores_drain=ignores_drain, awaits_store=awaits_store)
+        if on_wait is not None:
+            send = partial(send, on_wait=on_wait)
         if self.outbox_limit is not None:
             self._check_sendable(self._state.driver_for_broadcast(ignores_drain), payloads, topic)
             send = partial(_send_admitted, self.outbox_limit, send)
@@ -225,9 +261,12 @@ class Broadcaster:
         *,
         ignores_drain: bool = False,
         awaits_store: bool = True,
+        on_wait: OnWait | None = None,
     ) -> Receipt:
         assert self._spans is not None
-        send = partial(self._send, ignores_drain=ignores_drain, awaits_store=awaits_store)
+        send = partial(
+            self._send, ignores_drain=ignores_drain, awaits_store=awaits_store, on_wait=on_wait
+        )
         trace_context = trace_context or self._spans.current()
         if not (trace_context and trace_context[-1] & wire.TRACE_SAMPLED):
             return await send(
@@ -253,6 +292,7 @@ class Broadcaster:
         *,
         ignores_drain: bool = False,
         awaits_store: bool = True,
+        on_wait: OnWait | None = None,
         needs_room: bool = True,
     ) -> Receipt:
         driver = self._state.driver_for_broadcast(ignores_drain)
@@ -283,45 +323,35 @@ class Broadcaster:
         last_seq = 0
         last_small_seq = 0
         while index < len(payloads):
-            wait = self.outbox_wait if needs_room else None
-            if wait is not None and wait.is_active and wait.must_wait(topic):
-                progress = _describe_progress(index, len(payloads))
-                await self._wait_for_outbox(wait, topic, deadline, progress)
-                self._state.driver_for_broadcast(ignores_drain)
+            ticket = next(self._tickets) if needs_room else None
+            turn = _Turn(topic, ticket, deadline, index, len(payloads), on_wait)
             if self._backpressure.backlogs and self._backpressure.must_wait(topic):
-                progress = _describe_progress(index, len(payloads)) or "; nothing was sent"
-                error_text = f"a subscriber of this node stayed too far behind{progress}"
                 room = self._backpressure.wait_for_room(topic)
-                await self._wait_with_deadline(room, deadline, error_text, "subscribers")
+                reason = "a subscriber of this node stayed too far behind"
+                await self._wait_for_consumers(room, turn, reason, "subscribers")
+                self._state.driver_for_broadcast(ignores_drain)
+            wait = self.outbox_wait
+            if wait is not None and wait.is_active and await self._wait_for_outbox(turn):
                 self._state.driver_for_broadcast(ignores_drain)
             size = len(payloads[index])
             if size > wire.MAX_SEALED_PAYLOAD_BYTES and _needs_chunks(driver, size, topic):
-                progress = _describe_progress(index, len(payloads))
                 large_first_seq, last_seq = await self._send_large(
                     payloads[index],
-                    topic=topic,
+                    turn,
                     trace_context=trace_context,
                     headers=headers,
-                    deadline=deadline,
-                    progress_text=progress,
                     on_sequenced=on_sequenced,
                     provenance=provenance,
                     ignores_drain=ignores_drain,
-                    wait=wait,
                 )
                 first_seq = first_seq or large_first_seq
                 index += 1
                 continue
             if not self.publisher.is_writable:
-                progress = _describe_progress(index, len(payloads)) or "; nothing was sent"
-                error_text = f"the send buffer stayed full{progress}"
-                writable = self.publisher.wait_writable()
-                await self._wait_with_deadline(writable, deadline, error_text)
+                await self._wait_until_writable(turn)
                 self._state.driver_for_broadcast(ignores_drain)
                 if _needs_chunks(driver, size, topic):
                     continue  # the topic became private during the wait
-                if wait is not None and wait.is_full(topic):
-                    continue  # the calls before this one have filled the outbox
             batch = payloads[index : index + wire.MAX_BUNDLE_MESSAGES]
             last_seq, count, is_bundle_full = self.publisher.accept(
                 topic, batch, trace_context, headers, provenance
@@ -350,11 +380,30 @@ class Broadcaster:
             await self.after_send()
         return make_receipt(self._state, topic, self.publisher.epoch, first_seq, last_seq, headers)
 
-    async def _wait_for_outbox(
-        self, wait: "OutboxWait", topic: str, deadline: float, progress_text: str
+    async def _wait_until_writable(self, turn: _Turn) -> None:
+        error_text = turn.timeout_text("the send buffer stayed full")
+        while not self.publisher.is_writable:
+            writable = self.publisher.wait_writable()
+            await self._wait_with_deadline(writable, turn.deadline, error_text)
+            if not await self._wait_for_outbox(turn):  # earlier calls may have filled it meanwhile
+                return
+
+    async def _wait_for_outbox(self, turn: _Turn) -> bool:
+        """Wait for room in the outbox, and return whether that was necessary."""
+        wait = self.outbox_wait
+        if wait is None or turn.ticket is None or not wait.must_wait(turn.topic, turn.ticket):
+            return False
+        room = wait.wait_for_room(turn.topic, turn.ticket)
+        await self._wait_for_consumers(room, turn, wait.describe(turn.topic), "groups")
+        return True
+
+    async def _wait_for_consumers(
+        self, room: Awaitable[None], turn: _Turn, reason: str, cause: Bottleneck
     ) -> None:
-        error_text = wait.describe(topic) + (progress_text or "; nothing was sent")
-        await self._wait_with_deadline(wait.wait_for_room(topic), deadline, error_text, "groups")
+        """Await `room`. Unlike the other waits, this one holds up only its own topic."""
+        if turn.on_wait is not None:
+            turn.on_wait(reason)
+        await self._wait_with_deadline(room, turn.deadline, turn.timeout_text(reason), cause)
 
     async def _wait_until_flushed(self, buffer: JoinBuffer, last_seq: int, deadline: float) -> None:
         """Apply backpressure to a buffered call, or its caller could leave with a backlog unsent.
@@ -372,31 +421,29 @@ class Broadcaster:
     async def _send_large(
         self,
         payload: bytes,
+        turn: _Turn,
         *,
-        topic: str,
         trace_context: bytes,
         headers: bytes,
-        deadline: float,
-        progress_text: str,
         on_sequenced: OnSequenced | None,
         provenance: Provenance | None,
         ignores_drain: bool,
-        wait: "OutboxWait | None",
     ) -> tuple[int, int]:
         """Send a chunked message, and return its first and last sequence numbers."""
         self._state.driver_for_broadcast(ignores_drain)
+        deadline = turn.deadline
+        progress_text = turn.progress_text
         error_text = (
             f"another large message is still being sent; this one was not sent{progress_text}"
         )
         await self._wait_with_deadline(self.publisher.wait_for_large_slot(), deadline, error_text)
-        while wait is not None and wait.is_full(topic):  # the calls before this one have filled it
-            await self._wait_for_outbox(wait, topic, deadline, progress_text)
+        while await self._wait_for_outbox(turn):  # earlier calls may have filled it meanwhile
             slot = self.publisher.wait_for_large_slot()
             await self._wait_with_deadline(slot, deadline, error_text)
         self._state.driver_for_broadcast(ignores_drain)
         self._state.measures.message_size.observe(len(payload))
         first_seq, last_seq, all_queued = self.publisher.accept_large(
-            topic, payload, trace_context, headers, provenance
+            turn.topic, payload, trace_context, headers, provenance
         )
         if on_sequenced is not None:
             on_sequenced(first_seq, last_seq)
@@ -475,9 +522,3 @@ async def _send_admitted(
 def _needs_chunks(driver: Driver, size: int, topic: str) -> bool:
     is_private = driver.policy.is_private_topic(topic)
     return size > (wire.MAX_SEALED_PAYLOAD_BYTES if is_private else wire.MAX_PAYLOAD_BYTES)
-
-
-def _describe_progress(sent_count: int, total: int) -> str:
-    """Describe how far `broadcast_many` got, as a suffix for an error message."""
-    text = f"; the first {sent_count} of {total} messages were sent, and no later ones"
-    return text if total > 1 else ""
