@@ -69,7 +69,7 @@ class SubscriptionQueue:
         self.on_loss: Callable[[str, int], None] = _do_nothing
         self.has_started = False
         self.is_open = True
-        self.waiters: WaiterSet = set()
+        self.waiters: WaiterSet = {}
         self._options = options
         self._since_ms = options.since_ms
         self._resume_id = os.urandom(16).hex()

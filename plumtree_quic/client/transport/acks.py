@@ -81,7 +81,7 @@ class AckSender:
             self._on_done(subscription, call)
         else:
             self._queues.setdefault(subscription, [])
-            call.waiters.add(partial(self._on_done, subscription, call))
+            call.waiters[partial(self._on_done, subscription, call)] = None
 
     def _on_done(self, subscription: ClientCall, call: ClientCall) -> None:
         if call.error is not None and (now := self.driver.now()) >= self._next_log_at:

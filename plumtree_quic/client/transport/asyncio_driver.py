@@ -34,11 +34,11 @@ class AsyncioDriver(ClientDriver):
                 woken.set_result(None)
 
         timer = None if deadline == math.inf else self.loop.call_at(deadline, wake)
-        waiters.add(wake)
+        waiters[wake] = None
         try:
             await woken
         finally:
-            waiters.discard(wake)
+            waiters.pop(wake, None)
             if timer is not None:
                 timer.cancel()
 

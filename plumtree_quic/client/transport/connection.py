@@ -84,7 +84,7 @@ class Connection:
         self._has_connected: bool = previous is not None and previous._has_connected
         # The last session to answer. Older ones, to leaving nodes, still finish calls and acks.
         self._session: Session | None = None
-        self._waiters: WaiterSet = set()
+        self._waiters: WaiterSet = {}
         # Each subscription's queue, and its `subscribe` call if it has one.
         self._queues: dict[SubscriptionQueue, ClientCall | None] = {}
         self._waiting_callers = 0

@@ -159,7 +159,7 @@ class ThreadDriver(ClientDriver):
         else:
             sleeper.lock = lock_to_wait_on()
             self._followers[sleeper] = None
-        sleeper.waiters.add(sleeper)
+        sleeper.waiters[sleeper] = None
         self._finish_step(will_lead=leader is None)
         interval_s = _IDLE_POLL_INTERVAL_S
         if sleeper.poll is not None:
@@ -181,7 +181,7 @@ class ThreadDriver(ClientDriver):
         )
 
     def _resume(self, sleeper: _Sleeper) -> None:
-        sleeper.waiters.discard(sleeper)
+        sleeper.waiters.pop(sleeper, None)
         self._followers.pop(sleeper, None)
         if self._leader is sleeper:
             self._leader = None
