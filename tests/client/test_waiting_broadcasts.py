@@ -182,7 +182,7 @@ async def test_client_of_0_9_0_gets_no_new_frame_and_its_waits_take_no_slots(
         await frames.next()
         assert (await frames.next())[0]["number"] == count
         worker.gate.set()
-        assert all(["answer" in (await frames.next())[0] for _ in range(count)])  # noqa: C419
+        assert all(["answer" in (await frames.next())[0] for _ in range(count)])
     writer.close()
     assert await finished(worker, count) == list(range(count))
 
@@ -206,7 +206,8 @@ async def test_calls_beyond_the_waiting_room_keep_their_slots(node, worker, tmp_
 async def test_wait_for_a_slow_subscriber_holds_up_nothing(node, tmp_path, monkeypatch):
     is_behind = True
     monkeypatch.setattr(SubscriberBackpressure, "_is_full", lambda *_: is_behind)
-    async with node.subscribe("rows", own=True, buffer=1_000) as rows:
+    async with node.subscribe("rows", own=True) as rows:
+        rows._buffer.max_items = 1_000
         await node.broadcast_many([job(-1)] * 600, "rows")
         await until(lambda: inside.delivery(node).backpressure.backlogs)
         async with AsyncClient(tmp_path) as client:

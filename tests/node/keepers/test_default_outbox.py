@@ -123,8 +123,8 @@ async def test_keeper_that_drains_a_backlog_does_not_slow_down_new_jobs():
         web = await net.start()
         for number in range(200):
             if number == 100:
+                await asyncio.sleep(30)
                 await net.worker(keepers="/node/keeper")
-                await web.broadcast(b"", "news")  # waits for the new member
             started_at = time.monotonic()
             receipt = await web.broadcast(b"%d" % number, "orders")
             await receipt.kept_by("/node/keeper", group="billing", copies=1)
