@@ -185,7 +185,7 @@ class SubscriberThread:
         self._is_reading = True
         try:
             while time.monotonic() < self._retry_at:
-                await connection.driver.wait(set(), self._retry_at)
+                await connection.driver.wait({}, self._retry_at)
             connection.add_subscription(self._queue)
             messages = await connection.next_messages(self._queue, 1, math.inf)
         except PlumtreeError:
@@ -230,7 +230,7 @@ class SubscriberThread:
 
         async def sleep() -> bool:
             while time.monotonic() < until:
-                await driver.wait(set(), until)
+                await driver.wait({}, until)
             return True
 
         while not worker.is_stopped():

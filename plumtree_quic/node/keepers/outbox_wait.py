@@ -69,7 +69,7 @@ class OutboxWait:
     _full: Collection[KeptGroup] = ()
     # By topic and calling group, so that a call that must go ahead is not behind one that must not.
     _lines: dict[str, dict[str, _Line]] = attrs.field(factory=dict)
-    _polled_at: float = -inf
+    _refreshed_at: float = -inf
 
     # --- which groups are full --------------------------------------------------------------------
 
@@ -166,6 +166,7 @@ class OutboxWait:
         turn = asyncio.Event()
         insort(line.turns, (ticket, turn))
         try:
+            self._refresh()
             while True:
                 if line.turns[0][1] is not turn:
                     turn.clear()
@@ -193,13 +194,15 @@ class OutboxWait:
             await asyncio.sleep(min(pause_s, MAX_POLL_INTERVAL_S))
         else:
             await self._answered.wait(POLL_INTERVAL_S)
-        now = time.monotonic()
-        if now >= poll_at:
+        if time.monotonic() >= poll_at:
             for group in groups:
                 self._wake(group)
-        # An answer updates the outbox too. This notices a group that has stopped answering.
-        if now >= self._polled_at + POLL_INTERVAL_S:
-            self._polled_at = now
+        self._refresh()
+
+    def _refresh(self) -> None:
+        """Apply what no answer reports: confirmations by keepers, and groups that have hung."""
+        if (now := time.monotonic()) >= self._refreshed_at + POLL_INTERVAL_S:
+            self._refreshed_at = now
             self._holdings.flush()
             self._holdings.update_outbox()
 
