@@ -115,16 +115,23 @@ class Departure:
         self._abandon_declared()
         for group, jobs in at_risk.items():
             ledger = group.ledger
-            for refused in group.refused_sets():
-                for stream, seqs in list(jobs.items()):
-                    ledger.give_up(
-                        stream, failed := refused.inside(stream, seqs.ranges()), "dropped"
-                    )
-                    jobs.remove(stream, failed)
+            for stream, seqs in self._rejected(group).items():
+                failed = jobs.inside(stream, seqs.ranges())
+                ledger.give_up(stream, failed, "dropped")
+                jobs.remove(stream, failed)
             count = sum(ledger.give_up(at, seqs.ranges(), "abandoned") for at, seqs in jobs.items())
             _log_unserved(group, count, "they are lost unless another keeper has them")
             self._directory.lost["dropped"] += ledger.failed.size() + ledger.unsettled.size()
         return error
+
+    def _rejected(self, group: KeptGroup) -> SeqSets[Process]:
+        """Return the jobs that count as failed. A replica has not been sent the expired ones."""
+        rejected: SeqSets[Process] = SeqSets()
+        for refused in group.refused_sets():
+            for stream in refused:
+                available = self._holdings.archive.available(stream)
+                rejected.add(stream, refused.inside(stream, available.ranges()))
+        return rejected
 
     def _find_stranded(self, at_risk: dict[KeptGroup, SeqSets[Process]]) -> NotCovered | None:
         """Publishing a job again is safe only if no group at all has taken it."""
@@ -134,8 +141,7 @@ class Departure:
         for group, jobs in at_risk.items():
             ledger = group.ledger
             taken.merge((at, ledger.pending.outside(at, [jobs])) for at in ledger.pending)
-            for refused in group.refused_sets():
-                taken.include(refused)  # these have failed
+            taken.include(self._rejected(group))
             candidates.append((ledger.name, ledger.shape.topics, jobs))
         for declared in directory.declared.values():
             candidates.append((declared.name, declared.declaration.topics, declared.pending))
