@@ -11,6 +11,7 @@ from plumtree_quic.admin.metrics import render
 from plumtree_quic.cli.status import show_status, stdout_console
 from plumtree_quic.messages.broadcast import Chunk, Digest, DigestEntry, Gossip, Graft, Repair
 from plumtree_quic.messages.direct import Direct
+from plumtree_quic.node.groups.group import Group
 from plumtree_quic.proto.effects import Missed
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
@@ -75,12 +76,19 @@ def metric(node, name, reason):
     return float(render(node)[0].decode().partition(series)[2].split()[0])
 
 
+@pytest.fixture(params=[False, True], ids=["current publisher", "older publisher"])
+def is_older(request, monkeypatch):
+    """Readers rely on a publisher of 0.9.0 only for the groups that it declares."""
+    if request.param:
+        monkeypatch.setattr(Group, "is_kept_by_publisher", lambda *_: False)
+    return request.param
+
+
 CONSUMERS = {
     "subscriber": lambda node: node.subscriber("other", ignore),
     "closed iterator": lambda node: node.subscribe("other").close(),
     "map": lambda node: node.shared_map("flags"),
     "plain group": lambda node: join_group(node, "h", durable=False),
-    "undeclared group": lambda node: join_group(node, "h"),
 }
 
 
@@ -103,6 +111,22 @@ async def test_gap_alarms_only_with_a_consumer_besides_declared_groups(kind):
         assert losses.counts == ({"tree_ids_missed": 3} if kind else {})
         assert metric(reader, "losses", "tree_ids_missed") == 3
         assert metric(reader, "loss_alarms", "tree_ids_missed") == (3 if kind else 0)
+
+
+@virtual
+async def test_gap_alarms_for_an_undeclared_group_only_if_the_publisher_is_older(is_older):
+    losses = Losses()
+    async with (
+        cluster(1, config=CONFIG) as net,
+        publisher(net) as web,
+        net.node("reader", delegate=losses) as reader,
+    ):
+        join_group(reader, "h")
+        await reader.ready()
+        await miss_three(web, reader)
+        await asyncio.sleep(4 * TTL_S)
+        assert losses.counts == ({"tree_ids_missed": 3} if is_older else {})
+        assert web.stats()["kept_expired"] == 3
 
 
 @pytest.mark.parametrize("role", ["archive", "replica", "publisher"])
@@ -168,7 +192,9 @@ async def test_late_job_alarms_only_if_its_group_is_undeclared(declares):
 
 @pytest.mark.parametrize("replicas", ["/node/reader", "/node/other"])
 @virtual
-async def test_gap_alarms_once_a_job_is_outside_the_declaration(replicas):
+async def test_gap_alarms_once_an_older_publishers_job_is_outside_the_declaration(
+    replicas, is_older
+):
     losses = Losses()
     async with (
         cluster(1, config=CONFIG) as net,
@@ -183,7 +209,7 @@ async def test_gap_alarms_once_a_job_is_outside_the_declaration(replicas):
             await web.broadcast(b"job", "pay.refunds")
         await miss_three(web, reader)
         await asyncio.sleep(4 * TTL_S)
-        assert losses.counts == {"tree_ids_missed": 3}
+        assert losses.counts == ({"tree_ids_missed": 3} if is_older else {})
 
 
 @virtual

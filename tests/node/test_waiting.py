@@ -110,9 +110,13 @@ async def unreachable_seed(net):
     await node.start()
 
 
-async def group_between_retries(net):
-    await start(net, "billing", work=fail, retries=50)
+async def group_between_retries(net, durable=None):
+    await start(net, "billing", work=fail, durable=durable, retries=50)
     await publish(net[0], 20)
+
+
+async def plain_group_between_retries(net):
+    await group_between_retries(net, durable=False)
 
 
 async def finished_jobs(net):
@@ -161,7 +165,8 @@ MAX_TIMERS = {
     queued_requests: 2,
     too_few_members_for_coverage: 3,
     unreachable_seed: 5,
-    group_between_retries: 2,
+    plain_group_between_retries: 2,
+    group_between_retries: 6.5,
     finished_jobs: 2,
     no_replica: 0.5,
     full_backlog: 6.5,

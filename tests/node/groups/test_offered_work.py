@@ -7,6 +7,7 @@ import pytest
 
 from plumtree_quic import GiveUp, MemoryStore, PlumtreeConfig, wire
 from plumtree_quic.messages.groups import ForwardedBundle
+from plumtree_quic.messages.signed import Record
 from plumtree_quic.node.groups import offers
 from plumtree_quic.proto.groups import answers
 from plumtree_quic.security.signatures import SignatureKind
@@ -215,7 +216,8 @@ async def test_full_backlog_leaves_new_work_in_the_outbox(replicas):
 
 
 @virtual
-async def test_work_is_not_left_to_a_publisher_that_has_declared_only_another_group():
+async def test_work_is_not_left_to_an_older_publisher_that_declares_only_another_group(monkeypatch):
+    monkeypatch.setattr(Record, "keeps_jobs", False)  # like 0.9.0
     async with cluster(1) as net:
         shop = Shop(net, call_s=10)
         web = await shop.open()

@@ -29,6 +29,7 @@ def assert_keys_in_order(handled, sent):
 
 
 @pytest.mark.slow
+@group_kinds("plain")
 @virtual
 async def test_keys_last_as_long_as_the_backlog_and_no_longer(tmp_path):
     (policy := tmp_path / "policy").write_text(policy_text("w"))
@@ -49,6 +50,11 @@ async def test_keys_last_as_long_as_the_backlog_and_no_longer(tmp_path):
         await asyncio.sleep(5.0)
         assert len(refs) == 3
         assert not any(map(inside.driver(old.node).keyring.get, refs))
+
+
+def alarms(group_kind, **counts):
+    """Return what replicas report for these drops. A default group's publisher still has them."""
+    return {f"group_dropped_{why}": n for why, n in counts.items() if group_kind == "plain"}
 
 
 def parcels_of(worker):
@@ -98,14 +104,14 @@ async def test_leaving_replica_works_off_what_the_other_has_declined(tmp_path):
 
 @pytest.mark.slow
 @virtual
-async def test_declined_messages_are_reported_when_their_holder_crashes(tmp_path):
+async def test_declined_messages_are_reported_when_their_holder_crashes(tmp_path, group_kind):
     (policy := tmp_path / "policy").write_text(policy_text("b"))
     async with cluster(1, policy=policy) as net:
         blue, green, _ = await add_reader(net, policy, key=one_key)
         net.crash(blue.node)
         later = await publish(net[0], 5, "pay.eu", first=40)
         await asyncio.sleep(60.0)
-        assert (green.losses, green.handled) == ({"group_dropped_declined": 40}, later)
+        assert (green.losses, green.handled) == (alarms(group_kind, declined=40), later)
 
 
 @pytest.mark.slow
@@ -261,7 +267,7 @@ async def test_documented_way_to_change_the_key_handles_each_message_once():
 @pytest.mark.parametrize("holder_crashes", [False, True])
 @virtual
 async def test_running_replica_that_becomes_a_reader_waits_for_the_backlog(
-    tmp_path, has_seen_backlog, holder_crashes
+    tmp_path, has_seen_backlog, holder_crashes, group_kind
 ):
     (policy := tmp_path / "policy").write_text(policy_text("b"))
     async with cluster(1, policy=policy) as net:
@@ -283,7 +289,7 @@ async def test_running_replica_that_becomes_a_reader_waits_for_the_backlog(
             net.crash(blue.node)
         blue.gate.set()
         await asyncio.sleep(40.0)
-        assert green.losses == ({"group_dropped_declined": 40} if holder_crashes else {})
+        assert green.losses == (alarms(group_kind, declined=40) if holder_crashes else {})
         assert_keys_in_order(
             [each for each in handled if each in sent[40 * holder_crashes :]],
             sent[40 * holder_crashes :],
@@ -392,7 +398,9 @@ async def test_new_reader_finishes_its_earlier_public_messages_under_steady_traf
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", ["leave", "crash", "drain and crash"])
 @virtual
-async def test_backlog_of_the_last_reader_is_reported_once_if_a_non_reader_stays(tmp_path, ending):
+async def test_backlog_of_the_last_reader_is_reported_once_if_a_non_reader_stays(
+    tmp_path, ending, group_kind
+):
     (policy := tmp_path / "policy").write_text(policy_text("b"))
     async with cluster(1, policy=policy) as net:
         survivor, other = [await start(net, name, "**", **ANY) for name in ("g#1", "g#2")]
@@ -416,8 +424,8 @@ async def test_backlog_of_the_last_reader_is_reported_once_if_a_non_reader_stays
         else:
             net.crash(last.node)
         await asyncio.sleep(60.0)
-        reason = "group_dropped_abandoned" if ending == "leave" else "group_dropped_declined"
-        assert survivor.losses + last.losses == {reason: 40}
+        reason = "abandoned" if ending == "leave" else "declined"
+        assert survivor.losses + last.losses == alarms(group_kind, **{reason: 40})
 
 
 @pytest.mark.slow
@@ -425,7 +433,7 @@ async def test_backlog_of_the_last_reader_is_reported_once_if_a_non_reader_stays
 @pytest.mark.parametrize("is_restored", [False, True])
 @virtual
 async def test_holder_that_loses_read_keeps_its_backlog_and_delays_no_other_replica(
-    tmp_path, has_seen_backlog, is_restored
+    tmp_path, has_seen_backlog, is_restored, group_kind
 ):
     (policy := tmp_path / "policy").write_text(policy_text("b"))
     async with cluster(1, policy=policy) as net:
@@ -448,8 +456,9 @@ async def test_holder_that_loses_read_keeps_its_backlog_and_delays_no_other_repl
             assert (blue.handled, blue.node.health().reasons) == (backlog, ())
         await blue.stop()
         await asyncio.sleep(15.0)
-        assert blue.losses == ({} if is_restored else {"group_dropped_abandoned": 39})
-        assert green.losses["group_dropped_declined"] == (0 if is_restored else 39)
+        assert blue.losses == ({} if is_restored else alarms(group_kind, abandoned=39))
+        is_lost = group_kind == "plain" and not is_restored
+        assert green.losses["group_dropped_declined"] == (39 if is_lost else 0)
 
 
 @pytest.mark.slow

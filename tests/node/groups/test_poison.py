@@ -159,7 +159,7 @@ async def test_suspect_and_other_groups_wait_for_each_other_within_a_limit(are_c
 
 
 @virtual
-async def test_groups_of_a_stopping_node_do_not_wait_for_each_other():
+async def test_groups_of_a_stopping_node_do_not_wait_for_each_other(group_kind):
     async with cluster(1) as net:
         bill = await start(net, "w", is_open=False)
         mail = Worker(bill.node, "mails", group="mail")
@@ -171,4 +171,4 @@ async def test_groups_of_a_stopping_node_do_not_wait_for_each_other():
         bill.gate.set()
         await bill.stop()
         assert (len(bill.handled), mail.handled) == (2, sent)
-        assert bill.losses == {"group_dropped_abandoned": 1}
+        assert bill.losses == ({"group_dropped_abandoned": 1} if group_kind == "plain" else {})

@@ -7,6 +7,7 @@ import pytest
 
 from plumtree_quic import GiveUp, PlumtreeConfig, SyncConfig
 from plumtree_quic.testing import cluster
+from tests.rigs.durable import kept
 from tests.rigs.marks import group_kinds
 from tests.rigs.private import filter_frames, take_all, virtual
 from tests.rigs.workers import Losses, one_key, publish, sleeps, start
@@ -29,6 +30,19 @@ async def running_pair(net, **options):
     sent = await publish(net[0], 3)
     await asyncio.sleep(0.1)
     return *sorted(workers, key=lambda worker: not worker.started), sent
+
+
+@pytest.fixture
+def assert_left(group_kind):
+    """Check that a plain replica has reported its unfinished jobs, or that a publisher has them."""
+
+    def check(worker, publisher, count):
+        if group_kind == "plain":
+            assert worker.losses == ({"group_dropped_abandoned": count} if count else {})
+        else:
+            assert (worker.losses, kept(publisher).pending) == ({}, count)
+
+    return check
 
 
 @pytest.mark.parametrize("is_drained", [False, True])
@@ -94,7 +108,7 @@ async def test_call_that_outlasts_the_timeout_is_cancelled_before_it_runs_elsewh
 
 
 @virtual
-async def test_last_replica_dead_letters_the_messages_that_wait_for_a_retry():
+async def test_last_plain_replica_dead_letters_the_messages_that_wait_for_a_retry(group_kind):
     async with cluster(1) as net:
         letters = net[0].subscribe("failed")
         options = {"concurrency": 5, "retries": 8, "dead_letter": "failed"}
@@ -102,7 +116,11 @@ async def test_last_replica_dead_letters_the_messages_that_wait_for_a_retry():
         sent = await publish(net[0], 5)
         await asyncio.sleep(3.0)
         await worker.stop()
-        assert sorted(each.payload for each in await take_all(letters)) == sent
+        received = sorted(each.payload for each in await take_all(letters))
+        if group_kind == "plain":
+            assert received == sent
+        else:
+            assert (received, kept(net[0]).pending) == ([], 5)
         assert not worker.losses
 
 
@@ -118,13 +136,13 @@ async def test_last_replica_dead_letters_the_messages_that_wait_for_a_retry():
 )
 @pytest.mark.parametrize("leaves", [True, False])
 @virtual
-async def test_last_replica_reports_what_it_abandons_before_it_closes(options, leaves):
+async def test_last_replica_reports_what_it_abandons_before_it_closes(options, leaves, assert_left):
     async with cluster(1) as net:
         worker = await start(net, "w", concurrency=5, **options)
         await publish(net[0], 20)
         await asyncio.sleep(0.1)
         await (worker.stop() if leaves else worker.node.shutdown())
-        assert worker.losses == {"group_dropped_abandoned": 20}
+        assert_left(worker, net[0], 20)
 
 
 @virtual
@@ -141,18 +159,18 @@ async def test_drained_last_replica_keeps_failed_messages_for_its_successor():
 
 
 @virtual
-async def test_replica_that_leaves_during_a_partition_reports_its_backlog():
+async def test_replica_that_leaves_during_a_partition_reports_its_backlog(assert_left):
     async with cluster(1) as net:
         owner, other, _ = await running_pair(net, is_open=False)
         with net.partition(other.node):
             await owner.stop()
         other.gate.set()
-        assert owner.losses["group_dropped_abandoned"] == 3
+        assert_left(owner, net[0], 3)
 
 
 @pytest.mark.parametrize("job_count", [10, 40])
 @virtual
-async def test_last_replicas_that_stop_in_turn_report_exactly_what_is_lost(job_count):
+async def test_last_replicas_that_stop_in_turn_report_exactly_what_is_lost(job_count, assert_left):
     async def work(worker, message):
         await asyncio.sleep(6.5 if worker is first else 0.5)
 
@@ -168,18 +186,19 @@ async def test_last_replicas_that_stop_in_turn_report_exactly_what_is_lost(job_c
         await last.stop()
         await stopping
         lost_count = job_count - len(first.handled) - len(last.handled)
-        assert (first.losses.total(), last.losses.total()) == (0, lost_count)
+        assert not first.losses
+        assert_left(last, net[0], lost_count)
         assert bool(lost_count) == (job_count == 40)
 
 
 @virtual
-async def test_last_replica_reports_the_share_of_a_draining_one_that_has_just_crashed():
+async def test_last_replica_reports_the_share_of_a_draining_one_that_has_just_crashed(assert_left):
     async with cluster(1, config=PlumtreeConfig(shutdown_timeout=1.0)) as net:
         owner, other, _ = await running_pair(net, is_open=False)
         await owner.node.drain()
         net.crash(owner.node)
         await other.stop()
-        assert other.losses == {"group_dropped_abandoned": 3}
+        assert_left(other, net[0], 3)
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
@@ -220,7 +239,9 @@ async def test_last_replicas_that_have_left_do_not_report_what_a_successor_handl
 
 @pytest.mark.parametrize("is_drained", [False, True])
 @virtual
-async def test_replica_that_has_left_reports_only_what_arrives_after_the_last_one_stops(is_drained):
+async def test_replica_that_has_left_reports_only_what_arrives_after_the_last_one_stops(
+    is_drained, assert_left
+):
     async with cluster(1) as net:
         first, last = [await start(net, f"w#{number}") for number in (1, 2)]
         if is_drained:
@@ -233,7 +254,8 @@ async def test_replica_that_has_left_reports_only_what_arrives_after_the_last_on
         await asyncio.sleep(1.0)
         await first.node.shutdown()
         assert sorted(last.handled) == sorted(sent)
-        assert (first.losses, last.losses) == ({"group_dropped_abandoned": 7}, {})
+        assert not last.losses
+        assert_left(first, net[0], 7)
 
 
 @pytest.mark.parametrize("options", [{}, {"concurrency": 3}])

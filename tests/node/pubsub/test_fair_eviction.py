@@ -74,7 +74,7 @@ async def test_instances_and_epochs_of_an_identity_have_one_share():
 
 
 @virtual
-async def test_keeper_without_a_store_warns_only_when_its_own_share_fills():
+async def test_jobs_of_a_publisher_without_a_store_outlast_its_cache():
     async with cluster(1, config=CONFIG) as net:
         shop = Shop(net)
         web = await shop.open(store=None)
@@ -83,13 +83,13 @@ async def test_keeper_without_a_store_warns_only_when_its_own_share_fills():
         await shop.stop()
         await shop.publish(5)
         await publish(net[0], 120)
+        await publish(web, 120)
         await asyncio.sleep(6)
         assert kept(web).pending == 5
         assert "a third" not in problems(web)
-        await publish(web, 20)
-        await asyncio.sleep(6)
-        assert "a third" in problems(web)
-        assert kept(web).used == pytest.approx(0.5, abs=0.03)
+        await shop.add()
+        await asyncio.sleep(5)
+        assert (shop.missing, shop.repeats) == ([], 0)
 
 
 @virtual

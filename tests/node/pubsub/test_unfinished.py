@@ -123,7 +123,7 @@ async def test_shutdown_makes_all_remaining_attempts_but_not_at_once():
         assert losses == {"messages_failed": 3}
 
 
-@pytest.mark.parametrize("options", [{}, {"group": "g"}], ids=list)
+@pytest.mark.parametrize("options", [{}, {"group": "g", "durable": False}], ids=list)
 @pytest.mark.parametrize("function", [fail, fail_in_thread, give_up, expect_text])
 @virtual
 async def test_final_failure_is_a_loss_unless_it_is_dead_lettered(function, options):
