@@ -6,10 +6,18 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future
 from typing import Any, Protocol, TypeVar
 
-from plumtree_quic.concurrency.user_code import blocked_call, current_call
+from plumtree_quic.concurrency.user_code import UserCall, blocked_call, current_call
 from plumtree_quic.errors import LocalProtocolError, NodeClosed
 
 _T = TypeVar("_T")
+
+
+Caller = tuple[asyncio.Task[Any] | None, UserCall | None]
+
+
+def current_caller() -> Caller:
+    """Return the current task, and the user call on whose behalf it runs, in any thread."""
+    return asyncio.current_task(), current_call.get() or blocked_call.get()
 
 
 class BlockingRunner(Protocol):

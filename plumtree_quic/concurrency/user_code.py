@@ -10,7 +10,6 @@ before it returns, and must not leave it in the task. Otherwise they form a cycl
 call's objects stay in memory until the next full garbage collection.
 """
 
-import asyncio
 import contextlib
 import inspect
 import logging
@@ -49,14 +48,6 @@ current_call: ContextVar[UserCall | None] = ContextVar("current_call", default=N
 """The user call that is running this code, or that spawned the current task."""
 blocked_call: ContextVar[UserCall | None] = ContextVar("blocked_call", default=None)
 """The user call, if any, whose thread is blocked waiting for the current task to finish."""
-
-
-Caller = tuple[asyncio.Task[Any] | None, UserCall | None]
-
-
-def current_caller() -> Caller:
-    """Return the current task, and the user call on whose behalf it runs."""
-    return asyncio.current_task(), current_call.get() or blocked_call.get()
 
 
 def isolate(context: Context, made_by: object = None) -> Context:

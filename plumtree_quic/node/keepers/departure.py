@@ -156,8 +156,9 @@ class Departure:
             return None
         return NotCovered(
             f"the node has stopped with jobs that no worker or keeper has taken: "
-            f"{', '.join(counts)}; publish them again once a worker runs, or keep jobs on disk "
-            "with storage.enabled",
+            f"{', '.join(counts)}; they are lost unless a worker soon gets them from another "
+            "member's cache, so publishing them again can repeat them; set storage.enabled to keep "
+            "jobs on disk",
             (),
         )
 

@@ -15,7 +15,8 @@ from typing import Any
 import attrs
 
 from plumtree_quic.api.buffer import MessageBuffer
-from plumtree_quic.concurrency.user_code import Caller, UserCall, current_caller
+from plumtree_quic.concurrency.loop_thread import Caller, current_caller
+from plumtree_quic.concurrency.user_code import UserCall
 from plumtree_quic.concurrency.yielding import is_read_by
 from plumtree_quic.config.patterns import PatternTree
 from plumtree_quic.driver.backlog_gate import BacklogGate

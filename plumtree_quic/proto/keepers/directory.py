@@ -14,7 +14,12 @@ import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages.builtin_names import subject_of
+from plumtree_quic.messages.builtin_names import (
+    KEEP_PREFIX,
+    replica_name,
+    subject_of,
+    topics_digest,
+)
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keepers import MAX_KEPT_S, Declaration, SavedLedger, Shape
 from plumtree_quic.proto.groups.forwarder import MAX_BACKLOG_AGE_S
@@ -201,6 +206,7 @@ class Directory:
         """Return whether its replicas have changed."""
         ledger = group.ledger
         has_changed = group.set_replicas(self._replicas(group), now)
+        ledger.is_replaced &= not group.replicas
         described_at = self.described_at.get((ledger.handler, ledger.identity), -inf)
         group.seen_at = max(group.seen_at, min(now, described_at - self.unix_offset_s))
         if ledger.has_keeper_with_publishers:
@@ -361,11 +367,12 @@ class Directory:
 
     def _reason_to_end(self, group: KeptGroup, served: set[Ledger], now: float) -> str:
         ledger = group.ledger
-        is_replaced = not served.isdisjoint(ledger.versions)
+        successors = [each for each in ledger.versions if each in served]
         if group in self._unconfirmed and not self._is_remembered(ledger):
             loaded = (each for each in ledger.versions if each.is_loaded)
-            is_replaced |= any(map(self._is_remembered, loaded))
-        if is_replaced:
+            successors += filter(self._is_remembered, loaded)
+        ledger.is_replaced = bool(successors)
+        if successors and not self._keep_replaced_topics(ledger, successors):
             return "has changed its topics"
         if ledger.declared is not None:
             # Its marks are needed for as long as declared work waits.
@@ -375,7 +382,7 @@ class Directory:
             for (handler, identity), shape in self.retired.items()
         ):
             return "was retired by its own identity"
-        elif ledger.is_plain:
+        elif ledger.is_plain or (successors and not ledger.pending):
             kept_s = MIN_KEPT_S  # long enough for a rollback to be undone
         else:
             kept_s = kept_for_s(ledger.shape.age, group.seen_at + self.unix_offset_s)
@@ -384,6 +391,23 @@ class Directory:
         if is_overdue and not self._is_remembered(ledger):
             return f"has had no replica for {(now - group.seen_at) / 60:,.0f} minutes"
         return ""
+
+    def _keep_replaced_topics(self, ledger: Ledger, successors: Sequence[Ledger]) -> bool:
+        """Narrow a ledger to the topics that were replaced by others, if there are any.
+
+        The new ones may be mistyped, so the old ones end like a group without replicas.
+        """
+        topics = ledger.shape.topics
+        replaced = tuple(at for at in topics if not any(new.topics.find(at) for new in successors))
+        has_new = any(not ledger.topics.find(at) for new in successors for at in new.shape.topics)
+        if ledger.declared or not (replaced and has_new):
+            return False
+        if replaced != topics:
+            handler = replica_name(KEEP_PREFIX, ledger.name, topics_digest(replaced, has_key=False))
+            if any(each.handler == handler for each in ledger.versions):
+                return False
+            ledger.narrow(handler, replaced, successors)
+        return True
 
     def _remove_excess(self) -> Iterator[tuple[KeptGroup, int, str]]:
         """Make room for the live groups, at the cost of those that have been gone longest."""

@@ -43,7 +43,8 @@ class GroupJobs:
         """Whether a retry on this topic would be kept for the group."""
         if self.declared is not None and self.declared.topics.find(topic):
             return True
-        return any(each.topics.find(topic) for each in self.ledgers if each.failed)
+        ledgers = (each for each in self.ledgers if each.failed or self.declared is None)
+        return any(each.topics.find(topic) for each in ledgers if not each.is_replaced)
 
     def is_foreign(self, stream: Process, seq: int) -> bool:
         """Whether a job has failed only on replicas that the declaration does not admit."""

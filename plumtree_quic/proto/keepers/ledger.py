@@ -85,6 +85,7 @@ class Ledger:
         expects_keepers: whether the group names keepers, which are running or only briefly away.
         is_plain: whether a default group's new jobs are left to gossip, because its replicas are
             plain or cannot be reached.
+        is_replaced: whether it has no replicas, because they have changed to other topics.
         identities: those of the replicas that this process has seen.
         has_had_jobs: whether this node may know of any job of the group.
         has_unsaved_failures: whether a crash would turn failed jobs into pending ones.
@@ -117,6 +118,7 @@ class Ledger:
     has_keeper_with_publishers: bool = False
     expects_keepers: bool = False
     is_plain: bool = False
+    is_replaced: bool = False
     identities: set[NodeId] = attrs.field(factory=set)
     has_had_jobs: bool = False
     has_unsaved_failures: bool = False
@@ -223,6 +225,16 @@ class Ledger:
         for stream in list(self.pending):
             self.skipped.add(stream, ranges := list(self.pending.outside(stream, [kept])))
             self._remove_pending(stream, ranges)
+
+    def narrow(self, handler: str, topics: tuple[str, ...], successors: Iterable["Ledger"]) -> None:
+        """Become a version with fewer topics. Later versions have the jobs on the others."""
+        self.handler = handler
+        self.shape = attrs.evolve(self.shape, topics=topics)
+        self.topics = compile_patterns(topics)
+        self.is_changed = True
+        for other in successors:
+            for stream, seqs in other.pending.items():
+                self.finish(stream, self.pending.inside(stream, seqs.ranges()), ())
 
     def unfinished(self, stream: Process, span: Range) -> list[Range]:
         """Return the messages for which the group may still need this node's copy."""

@@ -464,3 +464,26 @@ async def test_publisher_does_not_call_a_group_for_which_it_has_no_job(monkeypat
         await shop.publish(1)
         await asyncio.sleep(1)
         assert set(callers) == {"web"}
+
+
+@pytest.mark.parametrize("others", [[], ["refunds"]], ids=["only topic", "one of two"])
+@virtual
+async def test_mistyped_topic_loses_and_repeats_no_job(others):
+    async with open_shop() as shop:
+        web = await shop.open()
+        await shop.add(1, topic=["orders", *others])
+        await asyncio.sleep(2)
+        await shop.stop()
+        for topic in ("orders", *others):
+            await shop.publish(3, topic=topic)
+        await shop.add(1, topic=["order", *others])
+        for topic in ("orders", *others):
+            await shop.publish(3, topic=topic)
+        await asyncio.sleep(20)
+        assert len(shop.missing) == 6
+        assert "has no replica for 'orders'" in web.health().reasons[0]
+        await shop.stop()
+        await shop.add(1, topic=["orders", *others])
+        await asyncio.sleep(20)
+        assert (shop.missing, shop.repeats, +shop.losses) == ([], 0, {})
+        assert web.health().reasons == ()

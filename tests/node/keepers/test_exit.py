@@ -1,6 +1,7 @@
 """What a publisher raises and reports when it stops, depending on who else has its jobs."""
 
 import asyncio
+import contextlib
 import time
 
 import attrs
@@ -94,6 +95,18 @@ async def test_node_that_is_its_own_worker_raises_for_the_jobs_that_it_has_not_r
         left_count = 30 - len(worker.handled)
         assert f" {left_count} of group 'g'" in error
         assert shop.losses.total() == left_count
+
+
+@pytest.mark.parametrize(("code", "error"), [(0, NotCovered), (None, NotCovered), (2, None)])
+@virtual
+async def test_successful_system_exit_does_not_hide_the_error(code, error):
+    async with open_shop() as shop:
+        await begin_outage(shop)
+        cron = await shop.node("cron").__aenter__()
+        await cron.ready()
+        await shop.publish(3, node=cron)
+        with pytest.raises(error) if error else contextlib.nullcontext():
+            await cron.__aexit__(SystemExit, SystemExit(code), None)
 
 
 @virtual

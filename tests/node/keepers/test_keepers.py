@@ -152,7 +152,9 @@ async def test_changed_topics_keep_their_position():
         await shop.publish(2, topic="old")
         await shop.add(topic=["orders", "refunds"])
         await asyncio.sleep(10)
-        assert (shop.missing, shop.repeats, +shop.losses) == ([15, 16], 0, {"kept_abandoned": 2})
+        # The new topic may be a typo, so the jobs on the one that it replaces still wait.
+        assert (shop.missing, shop.repeats, +shop.losses) == ([15, 16], 0, {})
+        assert shop.web.forget_group("g") == 2
         assert (kept(web).replicas, kept(web).pending, problems(web)) == (2, 0, "")
 
 
