@@ -14,6 +14,7 @@ from plumtree_quic.node.groups import group, parcels
 from plumtree_quic.node.keepers import adoption
 from plumtree_quic.node.keepers.comparisons import Comparisons
 from plumtree_quic.node.keepers.copies import Copies
+from plumtree_quic.node.keepers.departure import Departure
 from plumtree_quic.node.keepers.keeper import Keeper
 from plumtree_quic.node.keepers.outbox import Outbox
 from plumtree_quic.node.maps.checks import EntryChecks
@@ -29,6 +30,7 @@ from plumtree_quic.proto.groups.horizon import Horizon
 from plumtree_quic.proto.groups.peer import Peer
 from plumtree_quic.proto.keepers.declared import DeclaredGroup
 from plumtree_quic.proto.keepers.kept_group import KeptGroup
+from plumtree_quic.proto.keepers.ledger import Ledger
 from plumtree_quic.security.private import key_wrap, release
 from plumtree_quic.security.private.keyring import Keyring, TopicKey
 from plumtree_quic.store.memory import MemoryStore
@@ -173,11 +175,29 @@ def test_unreadable_message_without_a_report_is_noticed(monkeypatch, impatient):
     assert run_scenario("key_withheld").invariants == {"losses are reported"}
 
 
-@pytest.mark.parametrize("name", ["keeper_returns", "named_keeper"])
-def test_keeper_that_does_not_offer_is_noticed(monkeypatch, impatient, name):
+@pytest.mark.parametrize(
+    ("name", "invariant"),
+    [
+        ("jobs_outlast_the_cache", "jobs are kept"),
+        ("keeper_returns", "jobs are kept"),
+        ("named_keeper", "no loss"),
+    ],
+)
+def test_keeper_that_does_not_offer_is_noticed(monkeypatch, impatient, name, invariant):
     monkeypatch.setattr(KeptGroup, "next_due", lambda _: None)
     monkeypatch.setattr(KeptGroup, "_barriers", lambda *_: ())
-    assert "no loss" in run_scenario(name).invariants
+    assert invariant in run_scenario(name).invariants
+
+
+def test_exit_that_does_not_raise_is_noticed(monkeypatch, impatient):
+    monkeypatch.setattr(Departure, "_find_stranded", lambda *_: None)
+    assert run_scenario("publisher_starts_in_outage").invariants == {"exits with jobs raise"}
+
+
+def test_failed_job_that_is_not_listed_is_noticed(monkeypatch, impatient):
+    monkeypatch.setattr(Ledger, "_note_failures", lambda *_: None)
+    invariants = run_scenario("failed_jobs_in_memory").invariants
+    assert invariants == {"jobs are kept", "failed jobs are listed"}
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,6 @@
 """Rule 9: a graceful restart of the whole cluster repeats no finished job, and reports nothing.
 
-The only exemptions are for the named keeper, whose copies are undeclared.
+The only exemptions are for the named keeper, which does not declare the group.
 """
 
 from math import inf
