@@ -19,6 +19,7 @@ from plumtree_quic import (
     MessageTooLarge,
     NodeId,
     NotAllowed,
+    NotCovered,
     OutboxFull,
     PlumtreeError,
     StoreError,
@@ -302,8 +303,9 @@ async def test_guest_cannot_forget_a_corrupt_declaration(pki, tmp_path, command,
     user = permissions.PeerUser(os.geteuid() + 1, frozenset([GROUP]))
     monkeypatch.setattr(permissions, "get_peer_user", lambda _connection: user)
     options = {"store": (store := MemoryStore()), "groups": [f"{GROUP}=operate"]}
-    async with declaring(pki, tmp_path, **options) as node:
-        await publish(node, 5)
+    with pytest.raises(NotCovered):
+        async with declaring(pki, tmp_path, **options) as node:
+            await publish(node, 5)
     store.put_outbox_value("declared g", b"")
     async with declaring(pki, tmp_path, declares=False, **options):
         code, _, errors = await command("forget-group", "g")

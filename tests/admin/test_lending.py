@@ -33,7 +33,7 @@ GROUP = {
 
 def group_line(response):
     (line,) = [each.plain for each in application_lines(response) if each.plain.startswith("group")]
-    return line
+    return line.removesuffix(" (durable)")
 
 
 @pytest.mark.parametrize(

@@ -389,6 +389,7 @@ async def test_durable_group_is_shown_with_and_without_replicas(pki, tmp_path, s
         assert tab.problems == []
         for server in servers:
             await server.close()
+        web.forget_group("billing")  # otherwise, leaving the block raises NotCovered
 
 
 async def test_page_leads_with_the_problems_of_the_application(pki, tmp_path, screenshots):

@@ -2,7 +2,6 @@
 
 import asyncio
 
-import attrs
 import pytest
 
 from plumtree_quic import ConfigError, HandlerBusy, MemoryStore, PlumtreeConfig
@@ -24,7 +23,7 @@ from tests.rigs.workers import Worker
 
 pytestmark = pytest.mark.slow
 
-SHORT_CACHE = expiring(10)
+SHORT_CACHE = PlumtreeConfig.lan(message_cache_ttl=10)
 
 
 async def stop(node):
@@ -80,7 +79,7 @@ def sent(monkeypatch):
 @pytest.mark.parametrize("has_crashed", [False, True])
 @virtual
 async def test_new_publisher_reports_what_expires(has_crashed, sign, caplog):
-    config = attrs.evolve(SHORT_CACHE, sign=sign)
+    config = expiring(10, sign=sign)
     async with cluster(2, config=config) as net:
         shop = Shop(net)
         await shop.add(1)
