@@ -191,8 +191,9 @@ class Client:
         message only with own=True. If the client has a tracer, `trace` defaults to the current
         span.
 
-        If the node has declared a group for `topic` and its outbox is full, the call raises
-        OutboxFull and sends nothing.
+        While the jobs of a queue group on `topic` fill the node's outbox, the call waits, and
+        raises TimedOut after `timeout`. Calls on other topics go ahead. If the node has declared
+        the group, the call raises OutboxFull instead. In both cases, nothing was sent.
         """
         operation = self._calls.broadcast(payload, topic, headers, trace)
         return self._receipt_class(self, self._run(operation, timeout))
@@ -405,7 +406,7 @@ class Client:
     def pending(
         self, group: str, *, limit: int | None = None, timeout: float | None = None
     ) -> "list[JobInfo]":
-        """Return the pending jobs of a group that the node declares. See `Node.pending`.
+        """Return the pending jobs that the node keeps for a group. See `Node.pending`.
 
         If several instances share the state directory, the methods for jobs cover all that are
         running. A list is then ordered by instance, and oldest first within each.
@@ -415,7 +416,7 @@ class Client:
     def failed(
         self, group: str, *, limit: int | None = None, timeout: float | None = None
     ) -> "list[FailedMessage]":
-        """Return the failed jobs of a declared group. See `Node.failed` and `pending`."""
+        """Return the failed jobs of a durable group. See `Node.failed` and `pending`."""
         return self._run(self._calls.failed(group, limit), timeout)
 
     def read_jobs(

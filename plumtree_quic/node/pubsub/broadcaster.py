@@ -323,35 +323,32 @@ class Broadcaster:
         last_seq = 0
         last_small_seq = 0
         while index < len(payloads):
-            ticket = next(self._tickets) if needs_room else None
-            turn = _Turn(topic, ticket, deadline, index, len(payloads), on_wait)
-            if self._backpressure.backlogs and self._backpressure.must_wait(topic):
-                room = self._backpressure.wait_for_room(topic)
-                reason = "a subscriber of this node stayed too far behind"
-                await self._wait_for_consumers(room, turn, reason, "subscribers")
-                self._state.driver_for_broadcast(ignores_drain)
-            wait = self.outbox_wait
-            if wait is not None and wait.is_active and await self._wait_for_outbox(turn):
-                self._state.driver_for_broadcast(ignores_drain)
             size = len(payloads[index])
-            if size > wire.MAX_SEALED_PAYLOAD_BYTES and _needs_chunks(driver, size, topic):
-                large_first_seq, last_seq = await self._send_large(
-                    payloads[index],
-                    turn,
-                    trace_context=trace_context,
-                    headers=headers,
-                    on_sequenced=on_sequenced,
-                    provenance=provenance,
-                    ignores_drain=ignores_drain,
-                )
-                first_seq = first_seq or large_first_seq
-                index += 1
-                continue
-            if not self.publisher.is_writable:
-                await self._wait_until_writable(turn)
-                self._state.driver_for_broadcast(ignores_drain)
-                if _needs_chunks(driver, size, topic):
-                    continue  # the topic became private during the wait
+            if (
+                size > wire.MAX_SEALED_PAYLOAD_BYTES
+                or self._backpressure.backlogs
+                or ((wait := self.outbox_wait) is not None and wait.is_active)
+                or not self.publisher.is_writable
+            ):
+                ticket = next(self._tickets) if needs_room else None
+                turn = _Turn(topic, ticket, deadline, index, len(payloads), on_wait)
+                await self._wait_for_topic(turn, ignores_drain)
+                if not (self.publisher.is_writable or _needs_chunks(driver, size, topic)):
+                    await self._wait_until_writable(turn)
+                    self._state.driver_for_broadcast(ignores_drain)
+                if _needs_chunks(driver, size, topic):  # the topic can become private in a wait
+                    large_first_seq, last_seq = await self._send_large(
+                        payloads[index],
+                        turn,
+                        trace_context=trace_context,
+                        headers=headers,
+                        on_sequenced=on_sequenced,
+                        provenance=provenance,
+                        ignores_drain=ignores_drain,
+                    )
+                    first_seq = first_seq or large_first_seq
+                    index += 1
+                    continue
             batch = payloads[index : index + wire.MAX_BUNDLE_MESSAGES]
             last_seq, count, is_bundle_full = self.publisher.accept(
                 topic, batch, trace_context, headers, provenance
@@ -379,6 +376,16 @@ class Broadcaster:
         if self.after_send is not None:
             await self.after_send()
         return make_receipt(self._state, topic, self.publisher.epoch, first_seq, last_seq, headers)
+
+    async def _wait_for_topic(self, turn: _Turn, ignores_drain: bool) -> None:
+        """Wait for this node's slow subscribers, and then for room in the outbox."""
+        if self._backpressure.must_wait(turn.topic):
+            room = self._backpressure.wait_for_room(turn.topic)
+            reason = "a subscriber of this node stayed too far behind"
+            await self._wait_for_consumers(room, turn, reason, "subscribers")
+            self._state.driver_for_broadcast(ignores_drain)
+        if await self._wait_for_outbox(turn):
+            self._state.driver_for_broadcast(ignores_drain)
 
     async def _wait_until_writable(self, turn: _Turn) -> None:
         error_text = turn.timeout_text("the send buffer stayed full")
