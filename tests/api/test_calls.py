@@ -145,7 +145,8 @@ async def test_give_up_is_counted_and_does_not_affect_health(options, caplog):
         stats = b.stats()
         assert (stats["messages_given_up"], stats["calls_retried"]) == (10, 0)
         assert (stats["delegate_errors"], b.health().status) == (0, HealthStatus.HEALTHY)
-        assert outcomes(caplog) == ["dropped"] * 10
+        # The publisher logs a group's failed jobs too, in one line.
+        assert outcomes(caplog) == (["kept"] * 11 if "group" in options else ["dropped"] * 10)
 
 
 @virtual

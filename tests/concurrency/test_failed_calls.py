@@ -13,6 +13,7 @@ from plumtree_quic import (
     GiveUp,
     LocalProtocolError,
     MemoryStore,
+    NotCovered,
     PlumtreeConfig,
     PlumtreeError,
 )
@@ -155,10 +156,12 @@ async def test_call_that_a_shutdown_cancels(images, pki, arguments):
         _image = images.load()
         await asyncio.Event().wait()
 
-    async with nodes.node(pki, "a", PlumtreeConfig(shutdown_timeout=0.2)) as node:
-        node.subscriber("images", resize, own=True, **arguments)
-        await node.broadcast(b"1", "images")
-        await until(lambda: images.created)
+    # The group's job ends with this node, which is its publisher and its only replica.
+    with pytest.raises(NotCovered) if "group" in arguments else contextlib.nullcontext():
+        async with nodes.node(pki, "a", PlumtreeConfig(shutdown_timeout=0.2)) as node:
+            node.subscriber("images", resize, own=True, **arguments)
+            await node.broadcast(b"1", "images")
+            await until(lambda: images.created)
     await freed(images, 1)
 
 
