@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from plumtree_quic import MemoryStore, Node, NodeClosed, PlumtreeConfig
+from plumtree_quic import MemoryStore, Node, NodeClosed, NotCovered, PlumtreeConfig
 from plumtree_quic.messages.builtin_names import NOTICE_HANDLER
 from plumtree_quic.messages.direct import Direct, DirectKind
 from plumtree_quic.node.application import ApplicationStatus
@@ -223,12 +223,13 @@ async def test_upgraded_keepers_serve_a_released_replica(mixed, released):
     await assert_undisturbed(second)
 
 
-async def test_released_replica_gets_barriers_and_spares(mixed, released, monkeypatch):
+@pytest.mark.parametrize("durable", [False, None], ids=["plain", "default"])
+async def test_released_replica_gets_barriers_and_spares(mixed, released, monkeypatch, durable):
     monkeypatch.setattr(horizon, "TIMEOUT_S", 0.0)
     reports = record_results(monkeypatch, Peer, "start_report")
     handled = []
     web = await mixed.run(mixed.node("web"))
-    first = await mixed.run(add_replica(mixed.node("replica-a", web), handled))
+    first = await mixed.run(add_replica(mixed.node("replica-a", web), handled, durable=durable))
     await web.broadcast(b"0", "orders", headers=KEY)
     await until(lambda: handled)
     sending, resume = await stall_large_message(web, b"1".ljust(200_000), "orders")
@@ -244,7 +245,9 @@ async def test_released_replica_gets_barriers_and_spares(mixed, released, monkey
     await until(lambda: len(reports) > count)
     assert any(each.barriers or each.defers_readiness for each in reports)
     assert any(each.stranded for each in reports)
-    assert any(bundle.is_spare for each in reports for bundle in each.bundles)
+    forwarded = [bundle for each in reports for bundle in each.bundles]
+    # A default group can get the last job from its publisher's outbox, which makes it no spare.
+    assert forwarded if durable is None else any(bundle.is_spare for bundle in forwarded)
     resume()
     await sending
     await second.expect("at")
@@ -305,9 +308,11 @@ async def test_publisher_learns_of_a_stopped_group_through_a_released_seed(mixed
     async with add_replica(mixed.node("replica-a", seed), [], durable=True) as replica:
         await replica.ready(WAIT_S)
         await until(lambda: bystander._lifecycle.groups.discovery._notices)
-    web = await mixed.run(mixed.node("web", seed))
-    await web.broadcast(b"0", "orders", headers=KEY)
-    await until(lambda: pending(web) == 1)
+    with pytest.raises(NotCovered, match="1 of group 'billing'"):  # noqa: PT012
+        async with mixed.node("web", seed) as web:
+            await web.ready(WAIT_S)
+            await web.broadcast(b"0", "orders", headers=KEY)
+            await until(lambda: pending(web) == 1)
     assert NOTICE_HANDLER.encode() in mixed.frames("archive")
     await assert_undisturbed(seed)
 
