@@ -33,7 +33,7 @@ GROUP = {
 
 def group_line(response):
     (line,) = [each.plain for each in application_lines(response) if each.plain.startswith("group")]
-    return line.removesuffix(" (durable)")
+    return line
 
 
 @pytest.mark.parametrize(
@@ -84,8 +84,8 @@ async def test_jobs_behind_a_hung_call_count_as_lent_and_borrowed():
         assert 0 < lent < 39
         assert counts(hung.node) == {"lent": lent, "borrowed": 0, "retrying": 0}
         assert counts(free.node) == {"lent": 0, "borrowed": lent, "retrying": 0}
-        assert group_line(reports.status(hung.node)).endswith(f"dropped 0, lent {lent}")
-        assert group_line(reports.status(free.node)).endswith(f"dropped 0, borrowed {lent}")
+        assert group_line(reports.status(hung.node)).endswith(f"dropped 0, lent {lent} (durable)")
+        assert group_line(reports.status(free.node)).endswith(f"borrowed {lent} (durable)")
         hung.gate.set()
 
 
@@ -109,7 +109,7 @@ async def test_failing_jobs_count_as_waiting_for_a_retry_until_they_succeed(opti
         await asyncio.sleep(0.01)  # less than the first backoff
         # One job holds the only slot, and `max_retrying` more wait without one.
         assert counts(worker.node) == {"lent": 0, "borrowed": 0, "retrying": waiting}
-        assert group_line(reports.status(worker.node)).endswith(f"waiting for a retry {waiting}")
+        assert group_line(reports.status(worker.node)).endswith(f"a retry {waiting} (durable)")
 
         is_broken = False
         await asyncio.sleep(30)

@@ -126,7 +126,7 @@ async def test_gap_alarms_for_an_undeclared_group_only_if_the_publisher_is_older
         await miss_three(web, reader)
         await asyncio.sleep(4 * TTL_S)
         assert losses.counts == ({"tree_ids_missed": 3} if is_older else {})
-        assert web.stats()["kept_expired"] == 3
+        assert inside.group_stats(reader)[0].handled == 5
 
 
 @pytest.mark.parametrize("role", ["archive", "replica", "publisher"])
