@@ -53,8 +53,8 @@ class Archive:
         return self.outbox.used(stream, seq, counts_space=counts_space)
 
     def age_s(self, stream: Process, seq: int) -> float:
-        """Return the age of a message, or 0 if the outbox does not have it."""
-        row = self.outbox and self.outbox.row(stream, seq)
+        """Return the age of a message, or of the next one if it was evicted, or else 0."""
+        row = self.outbox and self.outbox.next_row(stream, seq)
         return max(0.0, time.time() - row.signed_at / 1000) if row else 0.0
 
     def trim(self) -> None:

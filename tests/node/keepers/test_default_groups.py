@@ -487,3 +487,4 @@ async def test_mistyped_topic_loses_and_repeats_no_job(others):
         await asyncio.sleep(20)
         assert (shop.missing, shop.repeats, +shop.losses) == ([], 0, {})
         assert web.health().reasons == ()
+        assert kept(web).replicas == 1
