@@ -115,4 +115,4 @@ async def test_failing_jobs_count_as_waiting_for_a_retry_until_they_succeed(opti
         await asyncio.sleep(30)
         assert sorted(worker.handled) == payloads
         assert counts(worker.node)["retrying"] == 0
-        assert group_line(reports.status(worker.node)).endswith("handled here 5, dropped 0")
+        assert group_line(reports.status(worker.node)).endswith("here 5, dropped 0 (durable)")
