@@ -9,7 +9,7 @@ from plumtree_quic import PlumtreeConfig, StorageConfig
 from plumtree_quic.ids import member_key
 from plumtree_quic.testing import cluster
 from tests.rigs.private import virtual
-from tests.rigs.workers import Losses, publish, sleeps, start
+from tests.rigs.workers import Losses, one_key, publish, sleeps, start
 
 
 class NoDirectPath:
@@ -100,3 +100,22 @@ async def test_one_hung_key_makes_its_publisher_wait_only_once():
         other.cancel()
         assert (wait_count, worker.handled.count(b"good")) == (1, 50)
         net.crash(worker.node)
+
+
+@pytest.mark.parametrize("worker_count", [1, 2])
+@pytest.mark.parametrize("key", [None, one_key])
+@pytest.mark.slow
+@virtual
+async def test_bundles_with_more_jobs_than_the_backlog_run_whole(worker_count, key):
+    async with cluster(0, config=PlumtreeConfig.lan(group_max_messages=20)) as net:
+        handled = []
+        options = {"handled": handled, "work": sleeps(0.01), "key": key}
+        workers = [await start(net, f"w#{each}", **options) for each in range(worker_count)]
+        web, losses = await start_publisher(net)
+        payloads = []
+        for first in (0, 70, 140):
+            payloads += await publish(web, 70, first=first)
+            await asyncio.sleep(0.05)
+        await asyncio.sleep(20)
+        assert (handled if key else sorted(handled)) == payloads
+        assert not any([losses, *(each.losses for each in workers)])

@@ -16,6 +16,7 @@ pytestmark = pytest.mark.usefixtures("group_kind")
 
 
 @shows_effect_of("group_max_messages")
+@group_kinds("plain")
 @virtual
 async def test_overflow_drops_the_oldest_and_calls_on_gap():
     async with cluster(1, config=PlumtreeConfig(group_max_messages=5)) as net:
