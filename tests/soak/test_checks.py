@@ -1300,6 +1300,23 @@ def test_dead_lettered_job_is_listed_and_reported_only_when_its_publisher_exits(
     assert story.violated == []
 
 
+@pytest.mark.parametrize(
+    ("features", "count", "violated"),
+    [
+        ("full_outbox", 1, []),
+        ("full_outbox", 2, ["reports are true"]),
+        ("", 1, ["reports are true"]),
+    ],
+)
+def test_only_a_full_outbox_drops_a_declared_job_with_a_dead_letter(features, count, violated):
+    story = Story(f"groups durable declared dead_letters {features}", "worker#1")
+    sent = story.publish(1.0, failures=ALWAYS)
+    story.call("worker#1", sent, 1.0, "failed")
+    story.history.dead_letters[GROUP, sent.number] = "ConnectionError"
+    story["api-1"].losses.append((30.0, "kept_dropped", count))
+    assert story.violated == violated
+
+
 @pytest.mark.parametrize(("resolved_at", "violated"), [(101.0, []), (90.0, ["health returns"])])
 def test_health_returns_once_failed_jobs_are_resolved(resolved_at, violated):
     story = FailedJob()

@@ -20,7 +20,7 @@ from tests.soak.system.exemptions import (
     uses_for_loss,
 )
 from tests.soak.system.history import ALWAYS, GROUP, WITNESS
-from tests.soak.system.plan import LARGE_BYTES
+from tests.soak.system.plan import KEEPERS, LARGE_BYTES
 
 REJECTIONS = ("gate_refused", "messages_revoked", "tree_refused", "bundles_not_allowed")
 JOB_PREFIXES = ("kept_", "group_dropped_")
@@ -95,19 +95,33 @@ def check_reports(history):
 
 
 def _unresolved_letters(history, process, at, counted):
-    """Return the dead-lettered jobs that have left a publisher's failed list, which it reports."""
+    """Return the dead-lettered jobs that can have left a node's failed list, which it reports."""
+    resolved = {
+        each.sent
+        for each in history.resolutions
+        if each.process.name == process.name and each.ended_at < inf
+    }
     return [
         sent
         for sent in history.sent
-        if sent.publisher.name == process.name
-        and sent not in counted
-        and not history.is_confirmed(sent)
-        and history.calls_of(GROUP, sent)
+        if sent not in counted
+        and sent not in resolved
+        and any(call.ended_at <= at for call in history.calls_of(GROUP, sent))
         and (sent.failures == ALWAYS or (GROUP, sent.number) in history.dead_letters)
-        and not any(each.sent is sent and each.ended_at < inf for each in history.resolutions)
+        and _may_drop_letter(history, process, sent, at)
+    ]
+
+
+def _may_drop_letter(history, process, sent, at):
+    """A full outbox evicts such a job first. Any other keeps it like every failed job."""
+    if history.plan.has_small_store(process.name):
+        return sent.publisher.identity == process.identity or process.name in KEEPERS
+    return (
+        sent.publisher.name == process.name
+        and not history.is_confirmed(sent)
         and process in keepers.processes_of(history, process.name, sent)
         and keepers.kept_until(history, sent) <= at
-    ]
+    )
 
 
 def reportable(history, process, at, reason, counted):

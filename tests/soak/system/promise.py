@@ -102,6 +102,8 @@ def check_unlisted(history):
         name = sent.publisher.name
         if not calls or sent.accepted_at == inf or not has_path(history.plan, name, "worker"):
             continue
+        if history.plan.has_small_store(name) and not sent.is_buggy:
+            continue  # a full outbox evicts a dead-lettered job
         known_at = keepers.handed_over_at(history, name, calls[-1].ended_at, MAX_WAIT_S)
         if "keeper" in history.plan and not history.plan.declares(name):  # it asks the keeper first
             known_at = keepers.handed_over_at(history, ARCHIVE, known_at - MAX_WAIT_S, MAX_WAIT_S)
