@@ -416,6 +416,19 @@ def no_holder_kept_it(history, sent):
             yield events.crash_of(publisher), UNNOTICED
 
 
+@excuses("not kept")
+def job_was_refused(history, sent):
+    """`kept_by` said that a keeper was full, and the publisher then ended without a disk.
+
+    Manual: failure-modes.md#jobs-that-are-not-confirmed.
+    """
+    publisher = sent.publisher
+    confirmation = history.kept_by.get(sent)
+    is_refused = confirmation is not None and FULL in confirmation.error
+    if is_refused and publisher.served_until < inf and not history.plan.has_store(publisher.name):
+        yield events.end_of(publisher), UNNOTICED
+
+
 @excuses("dead letter", "false report")
 def keepers_out_of_reach(history, process, sent):
     """A replica that stops while all keepers are away cannot know whether one will return."""
