@@ -119,6 +119,29 @@ def test_node_command_keeps_a_clients_jobs_and_exits_with_1_if_one_is_left(files
     assert "Traceback" not in node.text
 
 
+def test_clients_job_stays_listed_if_nobody_reads_its_dead_letter(files, seed):
+    attempts = []
+
+    def charge(message):
+        attempts.append(message.payload)
+        if len(attempts) == 1:
+            raise ConnectionError
+
+    other = make_node(files, "b", seed)
+    other.subscriber("charges", charge, group="billing", dead_letter="letters")
+    state = files / "state"
+    with started(files, "c", "--seed", seed.address, "--state-dir", str(state)) as node, other:
+        node.until("joined through")
+        other.ready(WAIT_S)
+        with Client(state) as client:
+            client.broadcast(b"job", "charges").accepted_by("billing", WAIT_S)
+            wait_until(lambda: client.failed("billing"))
+            assert client.retry_failed("billing") == 1
+            wait_until(lambda: len(attempts) == 2 and not client.pending("billing"))
+        assert node.end() == 0
+    assert attempts == [b"job", b"job"]
+
+
 def test_forget_group_on_a_node_that_runs_only_for_that(files, seed):
     seed.broadcast(b"job", "charges")
     state = ("--state-dir", str(files / "state"))
