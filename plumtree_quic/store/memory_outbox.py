@@ -34,8 +34,9 @@ class MemoryOutbox:
         """Store a bundle, replacing any of its stream with the same first sequence number."""
         stream = self._streams.setdefault((bundle.origin, bundle.epoch), [])
         stored = StoredBundle(0, bundle, 0, origin)
-        index = bisect_left(stream, bundle.first, key=_FIRST)
-        if index < len(stream) and stream[index].first == bundle.first:
+        if not stream or stream[-1].bundle.first < bundle.first:
+            stream.append(stored)
+        elif stream[index := bisect_left(stream, bundle.first, key=_FIRST)].first == bundle.first:
             self._own.discard(stream[index])
             stream[index] = stored
         else:

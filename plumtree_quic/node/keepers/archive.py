@@ -111,8 +111,9 @@ class Archive:
     def index(self, bundle: Bundle, index: TopicIndex) -> None:
         """Add a bundle's messages to `index`. The first chunk stands for a large message."""
         stream = (bundle.origin, bundle.epoch)
-        for key_id, topic in zip(bundle.topic_key_ids, bundle.topics, strict=False):
+        for position, key_id in enumerate(bundle.topic_key_ids):
             if key_id:
+                topic = bundle.topics[position]
                 first, last = self._private.get((stream, key_id, topic), bundle.chunk_range)
                 span = min(first, bundle.chunk_range[0]), max(last, bundle.last)
                 self._private[stream, key_id, topic] = span
