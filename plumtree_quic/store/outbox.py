@@ -38,17 +38,17 @@ class OutboxRow(NamedTuple):
     @classmethod
     def of(cls, bundle: Bundle, origin: NodeId, *, is_own: bool) -> "OutboxRow":
         """Describe a bundle."""
-        return cls(  # keywords would double the cost, which each job pays
-            origin,
-            bundle.epoch,
-            bundle.first,
-            bundle.last,
-            is_own,
-            len(bundle.raw),
-            bundle.signed_at,
-            bundle.key_id,
-            bundle.topic_key_ids,
-            bundle.chunk_range if bundle.is_chunk else None,
+        return cls(
+            origin=origin,
+            epoch=bundle.epoch,
+            first=bundle.first,
+            last=bundle.last,
+            is_own=is_own,
+            size=len(bundle.raw),
+            signed_at=bundle.signed_at,
+            key_id=bundle.key_id,
+            topic_key_ids=bundle.topic_key_ids,
+            large=bundle.chunk_range if bundle.is_chunk else None,
         )
 
 

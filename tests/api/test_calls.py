@@ -169,9 +169,10 @@ async def test_give_up_is_not_acknowledged_if_its_dead_letter_is_rejected(tmp_pa
 @pytest.mark.parametrize(
     ("is_drained", "dead_letter", "expected"),
     [
-        (False, "failed", ["dead_lettered"]),
-        (False, None, ["dropped"]),
-        (True, "failed", ["given_back", "dead_lettered"]),
+        # The last outcome is the publisher's, which lists the job.
+        (False, "failed", ["dead_lettered", "kept"]),
+        (False, None, ["kept", "kept"]),
+        (True, "failed", ["given_back", "dead_lettered", "kept"]),
     ],
 )
 @virtual

@@ -1,6 +1,7 @@
 """`accepted_by` on the receipts of the clients and of `BlockingNode`, compared with a `Node`."""
 
 import asyncio
+import contextlib
 
 import pytest
 
@@ -17,6 +18,14 @@ from plumtree_quic.admin.control_server import ControlServer
 from tests.rigs import nodes
 from tests.rigs.clients import replica_of, serving
 from tests.rigs.waiting import WAIT_S, until
+
+
+@pytest.fixture
+async def stranded(pki, tmp_path):
+    """A node that outlives its worker, and so stops with the jobs that it has rejected."""
+    with contextlib.suppress(NotCovered):
+        async with serving(pki, tmp_path) as node:
+            yield node
 
 
 @pytest.fixture
@@ -68,9 +77,9 @@ async def test_invalid_arguments_are_rejected(publisher):
 
 
 @pytest.mark.slow
-async def test_split_broadcast_many_is_accepted_only_as_a_whole(pki, node, tmp_path):
+async def test_split_broadcast_many_is_accepted_only_as_a_whole(pki, stranded, tmp_path):
     payloads = [bytes([number]) * 40_000 for number in range(3)]  # one call each
-    async with AsyncClient(tmp_path) as client, replica_of(pki, node, rejected=[b"x" * 40_000]):
+    async with AsyncClient(tmp_path) as client, replica_of(pki, stranded, rejected=[b"x" * 40_000]):
         await (await client.broadcast_many(payloads, "orders")).accepted_by("g", WAIT_S)
         receipt = await client.broadcast_many([*payloads, b"x" * 40_000], "orders")
         with pytest.raises(NotCovered):
@@ -78,8 +87,8 @@ async def test_split_broadcast_many_is_accepted_only_as_a_whole(pki, node, tmp_p
 
 
 @pytest.mark.slow
-async def test_messages_between_the_calls_of_a_broadcast_many_do_not_count(pki, node, tmp_path):
-    async with AsyncClient(tmp_path) as client, replica_of(pki, node, rejected=[b"x" * 40_000]):
+async def test_messages_between_the_calls_of_a_broadcast_many_do_not_count(pki, stranded, tmp_path):
+    async with AsyncClient(tmp_path) as client, replica_of(pki, stranded, rejected=[b"x" * 40_000]):
         receipt, *_ = await asyncio.gather(
             client.broadcast_many([bytes(40_000)] * 4, "orders"),
             client.broadcast_many([b"x" * 40_000] * 4, "orders"),

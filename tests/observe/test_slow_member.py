@@ -36,5 +36,6 @@ def test_concurrent_waits_count_once_and_include_the_current_one():
         "broadcast_wait_members_ms": 0,
         "broadcast_wait_links_ms": 3_000,
         "broadcast_wait_subscribers_ms": 0,
+        "broadcast_wait_groups_ms": 0,
     }
     assert not stall.is_held_by_peers
