@@ -43,7 +43,7 @@ from plumtree_quic.config.addresses import (
     numeric_address,
     parse_address,
 )
-from plumtree_quic.config.keep_for import KeepFor, parse_keep_for
+from plumtree_quic.config.keep_for import parse_keep_for
 from plumtree_quic.config.pattern_lint import lint_subscription
 from plumtree_quic.config.patterns import PatternTree, compile_patterns
 from plumtree_quic.config.textfiles import read_text
@@ -58,6 +58,7 @@ from plumtree_quic.errors import (
 )
 from plumtree_quic.ids import NodeId
 from plumtree_quic.instance_dirs import STORE_FILE, instance_directories
+from plumtree_quic.messages.keepers import Declaration
 from plumtree_quic.net.engine.selection import choose_engine
 from plumtree_quic.net.engine.selftest import self_test
 from plumtree_quic.net.routes import find_send_error
@@ -81,6 +82,7 @@ from plumtree_quic.security.pki.credentials import (
 from plumtree_quic.security.pki.identity import OWN_IDENTITY
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.policy_file import MAX_POLICY_BYTES
+from plumtree_quic.security.private.unreadable import unreadable_topics
 from plumtree_quic.security.rules import Rule
 from plumtree_quic.store.hints import write_error_hint
 from plumtree_quic.store.outbox import outbox_max_messages
@@ -104,7 +106,7 @@ class Severity(Enum):
 
     PASSED = "pass"
     WARNING = "warning"  # the node would run, but poorly or not for long
-    FAILURE = "failure"  # the node could not start or connect
+    FAILURE = "failure"  # the node could not start, connect or do its work
 
 
 @structs.frozen
@@ -128,9 +130,9 @@ def run_checks(settings: Settings, timeout_s: float = 5.0) -> Iterator[Finding]:
         yield _warning_from_text("settings", warning)
     credentials = yield from _check_credentials(settings)
     if credentials is not None:
-        yield from _check_node_settings(settings)
+        declarations = yield from _check_node_settings(settings)
         if settings.node.policy is not None:
-            yield from _check_policy(settings.node.policy, settings, credentials)
+            yield from _check_policy(settings.node.policy, settings, credentials, declarations)
     yield from _check_optional_packages(settings)
     yield from _check_tracing(settings)
     own_pids = [] if credentials is None else list(_find_own_pids(settings.node, credentials))
@@ -264,8 +266,9 @@ def _check_revocation(
         yield _passed("revocation", message)
 
 
-def _check_node_settings(settings: Settings) -> Iterator[Finding]:
-    """Validate the combined settings, including policy and addresses, by constructing a node."""
+def _check_node_settings(settings: Settings) -> Generator[Finding, None, list[Declaration]]:
+    """Validate the combined settings by constructing a node, and return its declarations."""
+    declarations: list[Declaration] = []
     # Omit the settings that would make the node create files. A state directory is created only
     # on startup, and `keep_for` needs one.
     state_dir = settings.node.state_dir if settings.node.keep_for else None
@@ -279,9 +282,11 @@ def _check_node_settings(settings: Settings) -> Iterator[Finding]:
         yield from _check_keep_for(settings)
         if settings.config.storage.enabled and settings.node.state_dir is not None:
             # A keeper with publishers never has its store in an instance's subdirectory.
-            yield from _check_declarations(settings, Path(settings.node.state_dir, STORE_FILE))
+            store = Path(settings.node.state_dir, STORE_FILE)
+            declarations = yield from _check_declarations(settings, store)
     if settings.node.security_log is not None:
         yield _check_security_log(settings.node.security_log, settings.node.state_dir)
+    return declarations
 
 
 def _check_keep_for(settings: Settings) -> Iterator[Finding]:
@@ -306,8 +311,10 @@ def _check_keep_for(settings: Settings) -> Iterator[Finding]:
             yield _failure_from_error("keep_for", error)
 
 
-def _check_declarations(settings: Settings, store: Path) -> Iterator[Finding]:
-    """Check the declarations that the node would have, including those in its store."""
+def _check_declarations(
+    settings: Settings, store: Path
+) -> Generator[Finding, None, list[Declaration]]:
+    """Check and return the declarations that the node would have, including those in its store."""
     storage = settings.config.storage
     new = {
         each.group: parse_declaration(
@@ -327,20 +334,23 @@ def _check_declarations(settings: Settings, store: Path) -> Iterator[Finding]:
     if storage.synchronous == "normal" and any(each.publishers for each in declarations):
         message = 'storage.synchronous is "normal", so a power failure can lose confirmed jobs'
         yield Finding("keep_for", Severity.WARNING, message, 'set it to "full" on this keeper')
+    return declarations
 
 
-def _check_policy(file: str, settings: Settings, credentials: Credentials) -> Iterator[Finding]:
+def _check_policy(
+    file: str, settings: Settings, credentials: Credentials, declarations: list[Declaration]
+) -> Iterator[Finding]:
     """Warn of likely mistakes in the policy. Syntax errors are left to `_check_node_settings`."""
     try:
         text = read_text(Path(file), MAX_POLICY_BYTES)
         policy = Policy.from_toml(text, file, credentials.node_id)
-        declarations = parse_keep_for(settings.node.keep_for)
     except ConfigError:
         return
     yield from (_warning_from_text("policy", warning) for warning in policy.warnings)
     for each in declarations:
         if each.publishers:
             yield from _check_keeper_permissions(policy, credentials.node_id, each)
+        yield from _check_worker_permissions(policy, credentials.node_id, each)
     signs = settings.config.sign == "all"
     if policy.private_topics and (error := private_topics_error(None, signs=signs)):
         message = f"{file} lists private_topics, but {error}"
@@ -364,7 +374,9 @@ def _check_policy(file: str, settings: Settings, credentials: Credentials) -> It
             )
 
 
-def _check_keeper_permissions(policy: Policy, keeper: NodeId, kept: KeepFor) -> Iterator[Finding]:
+def _check_keeper_permissions(
+    policy: Policy, keeper: NodeId, kept: Declaration
+) -> Iterator[Finding]:
     """Check that the policy lets a keeper hold and retry the jobs of other publishers."""
 
     def topics_of(rules: tuple[Rule, ...], action: str) -> PatternTree[bool]:
@@ -383,8 +395,23 @@ def _check_keeper_permissions(policy: Policy, keeper: NodeId, kept: KeepFor) -> 
         if lacks("publish", topic):
             missing.append(f"publish {topic!a} (to retry failed jobs)")
     for action in missing:
-        message = f"{policy.name} does not allow this keeper of group {kept.group} to {action}"
+        message = f"{policy.name} does not allow this keeper of group {kept.name} to {action}"
         fix = f"add an [[allow]] rule for {keeper.path}, or narrow the [[deny]] rule that applies"
+        yield Finding("keep_for", Severity.FAILURE, message, fix)
+
+
+def _check_worker_permissions(policy: Policy, own: NodeId, kept: Declaration) -> Iterator[Finding]:
+    """Check that the policy lets a declared group's workers read its jobs."""
+    replicas = escape(", ".join(kept.replicas))
+    for topic in unreadable_topics(policy, kept, own):
+        message = (
+            f"{policy.name} allows no worker of group {kept.name} ({replicas}) to read the private "
+            f"topic {str(topic)!a}, so its jobs cannot run"
+        )
+        fix = (
+            f'add {replicas} to an [[allow]] rule with may = ["read"] for that topic, or narrow '
+            "the [[deny]] rule that applies"
+        )
         yield Finding("keep_for", Severity.FAILURE, message, fix)
 
 

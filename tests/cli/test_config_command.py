@@ -440,11 +440,11 @@ def test_missing_slash_warns_in_the_check_and_at_startup(capsys, caplog, monkeyp
 
 
 @contextlib.asynccontextmanager
-async def keeper_of(topics, publishers, job_count=0):
+async def keeper_of(topics, publishers, job_count=0, policy=None):
     """Run a node with the declaration of `keeper_flags` in the state directory."""
     config = PlumtreeConfig(storage=StorageConfig(enabled=True))
     quic = QuicConfig(*identity("a").values())
-    node = Node(quic, config, listen="127.0.0.1:0", state_dir="state")
+    node = Node(quic, config, listen="127.0.0.1:0", state_dir="state", policy=policy)
     node.keep_for("billing", topics=topics, replicas="/node/billing", publishers=publishers)
     async with node:
         for _ in range(job_count):
@@ -545,12 +545,29 @@ PUBLISH = rule("allow", "publish")
 def test_keeper_that_lacks_a_permission_fails(capsys, topics, rules, missing):
     Path("policy.toml").write_text(f'private_topics = ["pay.*"]\n{rule("allow", "join")}{rules}')
     findings = run_check(capsys, "--policy", "policy.toml", *keeper_flags(topics))["keep_for"]
-    failures = [text for verdict, text in findings if verdict == "failure"]
+    failures = [text for verdict, text in findings if verdict == "failure" and "worker" not in text]
     for text, action in zip(failures, missing, strict=True):
         assert f"this keeper of group billing to {action}" in text
     # A publisher that declares the group for itself needs none of this.
     findings = run_check(capsys, "--policy", "policy.toml", *keeper_flags(topics, ""))["keep_for"]
-    assert [verdict for verdict, _ in findings] == ["pass"]
+    assert [verdict for verdict, text in findings if "worker" not in text] == ["pass"]
+
+
+@pytest.mark.parametrize("publishers", ["/node/web", None])
+def test_workers_that_may_not_read_fail_the_check_but_the_node_starts(capsys, publishers):
+    def failures(readers, *flags):
+        read = rule("allow", "read").replace('"/node/*"', readers)
+        rules = rule("allow", "join") + RELAY + PUBLISH + read
+        Path("policy.toml").write_text(f'private_topics = ["charges"]\n{rules}')
+        findings = run_check(capsys, "--policy", "policy.toml", *flags).get("keep_for", ())
+        return [text for verdict, text in findings if verdict == "failure"]
+
+    flags = keeper_flags(publishers=f":{publishers}" if publishers else "")
+    assert failures('"/node/a", "/node/b*"', *flags) == []
+    [text] = failures('"/node/a"', *flags)
+    assert "no worker of group billing (/node/billing) to read the private topic 'charges'" in text
+    run_keeper("charges", publishers, 0, "policy.toml")
+    assert failures('"/node/a"', "--set", "storage.enabled=true") == [text]  # it is stored
 
 
 @pytest.mark.linux

@@ -213,16 +213,20 @@ class Broadcaster:
             payloads, topic, packed_trace, packed_headers, timeout_s, on_sequenced, provenance
         )
 
-    async def retry(self, job: Message, headers: Mapping[str, str]) -> None:
-        """Publish a failed job again for its original audience, even if the outbox is full."""
-        provenance = self._provenance.of_message(job, job.topic)
-        if provenance is not None:
-            provenance = attrs.evolve(provenance, is_dead_letter=SOURCE_TOPIC_HEADER in headers)
+    async def retry(
+        self, job: Message, headers: Mapping[str, str], replicas: tuple[str, ...]
+    ) -> Receipt:
+        """Publish a failed job again, even if the outbox is full.
+
+        A private job is for its original audience, and for the `replicas` that may read it now.
+        """
+        provenance = self._provenance.of_retry(job, replicas)
         trace = wire.pack_trace(job.trace) if job.trace else b""
         packed_headers = wire.pack_headers(headers)
         arguments = ((job.payload,), job.topic, trace, packed_headers, None, None, provenance)
-        await self._send(*arguments, needs_room=False)
+        receipt = await self._send(*arguments, needs_room=False)
         self.publisher.flush()  # `_send` does not wait for a store that is not durable
+        return receipt
 
     async def _send_dead_letter(
         self, send: Callable[[Provenance | None], Awaitable[Receipt]], topic: str, headers: bytes

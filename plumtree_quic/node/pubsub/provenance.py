@@ -1,4 +1,4 @@
-"""Finds out who could read a message that is published again, as a dead letter or a replay.
+"""Finds out who could read a message that is published again: a dead letter, replay or retry.
 
 The new message is sealed for that audience, so that key holders release it to nobody else.
 """
@@ -79,15 +79,40 @@ class ProvenanceLog:
 
     def of_message(self, message: Message, target: str) -> Provenance | None:
         """Return how to seal `message` on `target`, or None if it is public. Raises NotAllowed."""
+        provenance = _check(self._driver.policy, self._original(message), target)
+        is_replay = SOURCE_TOPIC_HEADER in message.headers
+        return provenance if is_replay else self._as_dead_letter(provenance, target)
+
+    def of_retry(self, job: Message, replicas: tuple[str, ...]) -> Provenance | None:
+        """Like `of_message`, but also for those of `replicas` that may read the job's topic now."""
+        from plumtree_quic.security.private.retries import readers_among, with_workers
+
+        policy = self._driver.policy
+        original = self._original(job)
+        source = job.headers.get(SOURCE_TOPIC_HEADER)
+        if replicas and original.audience != PUBLIC and policy.is_private_topic(job.topic):
+            # A dead letter also reveals the message on its source topic.
+            topics = (job.topic,) if source is None else (job.topic, source)
+            current = tuple(map(policy.audience, filter(policy.is_private_topic, topics)))
+            audience = with_workers(
+                readers=audience_for(original, job.topic, policy),
+                workers=readers_among(replicas, current),
+                own=self._driver.node_id,
+                members=(each.node_id for each in self._driver.core.table),
+            )
+            original = Provenance(job.topic, audience)
+        provenance = _check(policy, original, job.topic)
+        is_dead_letter = source is not None
+        return provenance and attrs.evolve(provenance, is_dead_letter=is_dead_letter, is_retry=True)
+
+    def _original(self, message: Message) -> Provenance:
         message_id = str(message.id)
         audience = message._audience or self._logged_audience(
             message.origin, message_id, message.topic
         )
         if audience is None:
             raise _unknown_audience(message_id, message.topic)
-        provenance = _check(self._driver.policy, Provenance(message.topic, audience), target)
-        is_replay = SOURCE_TOPIC_HEADER in message.headers
-        return provenance if is_replay else self._as_dead_letter(provenance, target)
+        return Provenance(message.topic, audience)
 
     async def of_headers(
         self, store: MessageStore | None, headers: Mapping[str, str], target: str

@@ -4,9 +4,10 @@ import itertools
 from types import SimpleNamespace
 
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages.keys import PUBLIC, Audience, Provenance
+from plumtree_quic.messages.keys import MAX_AUDIENCE_BYTES, PUBLIC, Audience, Provenance
 from plumtree_quic.security.private import audiences
 from plumtree_quic.security.private.audiences import AudienceLog, audience_for, intersect
+from plumtree_quic.security.private.retries import readers_among, with_workers
 from plumtree_quic.security.rules import is_in_audience
 
 MEMBERS = [NodeId(f"spiffe://test/{name}") for name in ("eu-db", "eu-web", "us-db", "us-web")]
@@ -39,6 +40,34 @@ def test_audience_never_grows_and_keeps_every_remaining_reader():
 def test_audience_stays_small_enough_for_a_grant():
     written, current = (Audience(("/*",), (f"/{letter * 9_000}",)) for letter in "ab")
     assert republished(written, current) == written
+
+
+def test_retry_adds_exactly_the_workers_that_may_read_now():
+    """Only the first two members are known, so the others depend on the patterns."""
+    own, known, *_ = MEMBERS
+    with_denied_wildcard = [Audience(("/*",), ("/us-*",)), Audience(("/*",), ("/*-web",))]
+    choices = [*AUDIENCES, *with_denied_wildcard]
+    for written, current, pattern in itertools.product(choices, choices, ("/us-*", "/*-db")):
+        workers = members(Audience((pattern,), ())) & members(current)
+        readers = republished(written, current)
+        widened = with_workers(readers, readers_among((pattern,), (current,)), own, [known])
+        result = members(republished(widened, current))
+        assert result - members(written) == workers - members(written)
+        remaining = members(written) & members(current)
+        assert workers | (remaining & {own, known} if written.deny else remaining) <= result
+
+
+def test_lifted_deny_rule_admits_no_identity_that_differs_from_a_worker_in_case():
+    readers, workers = Audience(("/*",), ("/us-db",)), Audience(("/us-db",), ())
+    twin = NodeId("spiffe://test/US-db")
+    widened = with_workers(readers, workers, MEMBERS[0], [*MEMBERS, twin])
+    assert (members(widened), is_in_audience(twin, widened)) == (set(MEMBERS), False)
+
+
+def test_retry_stays_small_enough_for_a_grant():
+    readers, workers = Audience(("/*",), ("/us-db",)), Audience(("/us-db",), ())
+    crowd = [NodeId(f"spiffe://test/{number:0100}") for number in range(MAX_AUDIENCE_BYTES // 100)]
+    assert with_workers(readers, workers, MEMBERS[0], crowd) == Audience(("/eu-db", "/us-db"), ())
 
 
 def test_log_finds_a_message_by_stream_topic_and_number():
