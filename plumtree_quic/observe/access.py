@@ -26,15 +26,16 @@ _REASONS = {
     "this node's policy, or stop the publisher",
     "plaintext": "this node {rejects} plaintext from {origin} on {topic}: add the topic to "
     "private_topics in the publisher's policy",
-    "unlisted": "this node cannot decrypt {topic} from {origin}: add the topic to private_topics "
-    "in this node's policy",
-    "key": "this node keeps failing to get the key of {topic} from {origin}: allow `read` in the "
+    "unlisted": "this node could not decrypt {topic} from {origin}: add the topic to "
+    "private_topics in this node's policy",
+    "key": "this node kept failing to get the key of {topic} from {origin}: allow `read` in the "
     "publisher's policy, and keep the publisher or another reader reachable",
-    "direct key": "this node keeps failing to get the key of {topic} from {origin}, and cannot ask "
+    "direct key": "this node kept failing to get the key of {topic} from {origin}, and cannot ask "
     "through relays without ML-KEM: install a cryptography build with OpenSSL 3.5 or later, or "
     "make the publisher directly reachable, and allow `read` in its policy",
-    "grant": "this node cannot send the key of {topic} to {origin} through relays without ML-KEM: "
-    "install a cryptography build with OpenSSL 3.5 or later, or let the two connect directly",
+    "grant": "this node could not send the key of {topic} to {origin} through relays without "
+    "ML-KEM: install a cryptography build with OpenSSL 3.5 or later, or let the two connect "
+    "directly",
 }
 
 
@@ -107,7 +108,7 @@ class RecurringProblems:
 
 
 def describe_problems(
-    problems: Sequence[AccessProblem], rejects: str = "keeps rejecting"
+    problems: Sequence[AccessProblem], rejects: str = "kept rejecting"
 ) -> Iterator[str]:
     """Yield one reason for each kind of problem, since other members can cause any number."""
     for kind, template in _REASONS.items():

@@ -101,7 +101,7 @@ class ConfirmationMonitor:
         for name, group in self._groups.copy().items():
             if group.is_failing(now):
                 age_s = max(0.0, now - group.unconfirmed_at)
-                problem = f"has unconfirmed jobs, most recently {age_s:.0f} s ago: {group.reason}"
+                problem = f"had unconfirmed jobs, most recently {age_s:.0f} s ago: {group.reason}"
                 issues.append(CallbackIssue(f"group {name!r}", problem=problem))
         return issues
 

@@ -354,7 +354,7 @@ async def test_rejected_publisher_and_differing_policy_lead_the_status(tmp_path,
             await mallory.broadcast(b"x", "refunds")
             await asyncio.sleep(15)
         (line,) = [line for line in status_lines(capsys, a) if "refunds" in line]
-        assert "keeps rejecting" in line
+        assert "kept rejecting" in line
 
         await mallory.leave()
         await asyncio.sleep(5)

@@ -30,12 +30,12 @@ topics = ["forbidden"]
 """
 # Each fault must show in the health, or the test would prove nothing about it.
 SYMPTOMS = (
-    "refuse) keeps raising",
-    "'raises') keeps raising",
+    "refuse) kept raising",
+    "'raises') kept raising",
     "cannot publish dead letters",
     "is stuck on message",
     "has failed jobs",
-    "has unconfirmed jobs",
+    "had unconfirmed jobs",
     "map 'typed' has invalid values",
     "map 'checked' has invalid values",
     "map 'vetoed' rejects",

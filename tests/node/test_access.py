@@ -150,9 +150,9 @@ async def test_wildcard_that_always_skipped_and_one_denied_call_are_healthy(pair
 MISMATCHES = pytest.mark.parametrize(
     ("policies", "wrong", "text"),
     [
-        ((GOOD, NO_PUBLISH), "b", "keeps rejecting spiffe://test/node/a on 'pay.eu'"),
+        ((GOOD, NO_PUBLISH), "b", "kept rejecting spiffe://test/node/a on 'pay.eu'"),
         ((ALLOW_ALL, GOOD), "a", "rejecting plaintext from spiffe://test/node/a on 'pay.eu'"),
-        ((GOOD, ALLOW_ALL), "b", "cannot decrypt 'pay.eu'"),
+        ((GOOD, ALLOW_ALL), "b", "could not decrypt 'pay.eu'"),
         ((NO_READ, GOOD), "a", "failing to get the key of 'pay.eu'"),
     ],
     ids=["denied", "plaintext", "unlisted", "key refused"],

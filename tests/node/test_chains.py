@@ -187,7 +187,7 @@ async def test_only_faults_of_the_members_own_certificate_are_reported(
             rejection = Rejection("chain", verdict, bytes(len(key_id)))
         inside.driver(b).penalties.on_signature_rejected(a.id, rejection)
         await asyncio.sleep(0)
-        assert ("keeps rejecting signatures" in str(b.health().reasons)) == is_reported
+        assert ("kept rejecting signatures" in str(b.health().reasons)) == is_reported
 
 
 @one_engine
@@ -208,7 +208,7 @@ async def test_backlog_signed_with_a_replaced_certificate_does_not_affect_health
         now = asyncio.get_running_loop().time()
         assert not inside.driver(b).trust.verify(a.id, backlog[0], a.id, now, SHORT_LIFE_S)
         assert "what=forwarded bundle, reason=signing certificate revoked" in caplog.text
-        assert "keeps rejecting signatures" not in str(b.health().reasons)
+        assert "kept rejecting signatures" not in str(b.health().reasons)
 
 
 @one_engine

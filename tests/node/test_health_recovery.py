@@ -114,7 +114,7 @@ async def test_tree_that_keeps_losing_pushes_is_reported_until_it_recovers(monke
             async with net.node("newcomer"):
                 await asyncio.sleep(15.0)
                 (reason,) = audit.health().reasons
-        assert "the broadcast tree is unstable" in reason
+        assert "the broadcast tree was unstable" in reason
         await asyncio.sleep(65.0)
         assert audit.health().reasons == ()
 

@@ -54,12 +54,12 @@ async def test_publisher_names_a_member_at_half_speed_until_it_is_dealt_with(siz
                 await asyncio.sleep(10)
                 assert 9 < waited_s(publisher) - before_s <= 10.01
                 (reason,) = publisher.health().reasons
-                assert reason.startswith(f"broadcast() keeps waiting for {slow.id}, while")
+                assert reason.startswith(f"broadcast() kept waiting for {slow.id} in the last")
                 assert publisher.stats()["members_left_behind"] == 0
                 if remedy == "stop":
                     await slow.leave()
             await asyncio.sleep(1 if remedy == "stop" else SAMPLE_COUNT)
-            assert "keeps waiting" not in str(publisher.health())
+            assert "kept waiting" not in str(publisher.health())
 
 
 @pytest.mark.parametrize("speed", [0.15, 0.5])
@@ -102,4 +102,4 @@ async def test_crashed_member_is_not_named():
         net.crash(net[3])
         for _ in range(30):
             await asyncio.sleep(1)
-            assert "keeps waiting" not in str(net[0].health())
+            assert "kept waiting" not in str(net[0].health())

@@ -26,7 +26,7 @@ def test_calls_must_begin_30_s_apart(monitor):
     assert problems(monitor, 100) == []
     fail(monitor, 30, reason="full")
     assert problems(monitor, 100) == [
-        "group 'g' has unconfirmed jobs, most recently 69 s ago: full"
+        "group 'g' had unconfirmed jobs, most recently 69 s ago: full"
     ]
 
 
@@ -65,7 +65,7 @@ def test_confirmation_for_another_group_hides_nothing(monitor):
     fail(monitor, 0)
     monitor.begin("other", 10).on_confirmed(11)
     fail(monitor, 30)
-    assert problems(monitor, 31) == ["group 'g' has unconfirmed jobs, most recently 0 s ago: down"]
+    assert problems(monitor, 31) == ["group 'g' had unconfirmed jobs, most recently 0 s ago: down"]
 
 
 def test_number_of_names_is_bounded(monitor):

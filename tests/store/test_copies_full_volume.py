@@ -47,7 +47,7 @@ async def fill(web, keeper, copies):
     assert refusal.missing == (keeper.id,)
     assert "keeper#small: it cannot write to its store" in str(refusal)
     assert "may still run" in str(refusal)
-    await until(lambda: "this keeper refuses" in problems(keeper))
+    await until(lambda: "this keeper refused" in problems(keeper))
     return set(range(number))
 
 

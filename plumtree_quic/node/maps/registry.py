@@ -169,7 +169,10 @@ class Maps:
                     f"is not {'saved' if copy.is_ready else 'loaded'}: {copy.file.error}"
                 )
             if now - copy.was_full_at <= WINDOW_S:
-                problems.append("is full, so it rejects other members' changes: delete some keys")
+                problems.append(
+                    "was full in the last minute, so it rejected other members' changes: delete "
+                    "some keys"
+                )
             elif (
                 sync.planner
                 and sync.planner.has_diverged

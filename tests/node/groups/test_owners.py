@@ -211,7 +211,7 @@ async def test_keys_that_differ_degrade_the_replicas_while_it_lasts(caplog):
         await asyncio.sleep(200.0)
         for worker, other in ((old, new), (new, old)):
             (reason,) = worker.node.health().reasons
-            assert f"group 'g' disagrees with {other.node.id} on the key" in reason
+            assert f"group 'g' disagreed with {other.node.id} on the key" in reason
         assert caplog.text.count("on the key of a message") == 2
         await old.stop()
         await net.converged()

@@ -181,7 +181,7 @@ async def test_keeper_without_a_permission_refuses(tmp_path, may, reason):
         vault = await open_private(net)
         assert f"keeper#a: its policy does not allow it {reason}" in await vault.refusal(copies=3)
         await asyncio.sleep(2)
-        assert "this keeper refuses" in problems(vault.keepers["a"])
+        assert "this keeper refused" in problems(vault.keepers["a"])
 
 
 @virtual
@@ -224,7 +224,7 @@ async def test_full_keeper_refuses_and_counts_but_evicts_nothing():
             assert "its outbox is full" in await vault.refusal()
         await asyncio.sleep(2)
         assert vault.counts("refused") == [30, 30]
-        assert "refuses, because its outbox is full" in problems(vault.keepers["a"])
+        assert "refused, because its outbox is full" in problems(vault.keepers["a"])
         net.crash(vault.web)
         vault.kill("a")
         await asyncio.sleep(600)

@@ -209,7 +209,7 @@ async def test_health_and_the_wait_metric_show_the_wait_until_it_ends():
         started_at = time.monotonic()
         publishing = asyncio.create_task(burst(web, JOBS))
         await asyncio.sleep(10)
-        assert "group 'billing' makes this node's broadcasts wait" in problems(web)
+        assert "group 'billing' made this node's broadcasts wait" in problems(web)
         await publishing
         assert waited_s(web) == pytest.approx(time.monotonic() - started_at, rel=0.1)
         await net.finish("billing", COUNT)

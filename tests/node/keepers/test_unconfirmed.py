@@ -52,7 +52,7 @@ async def test_publisher_is_degraded_until_the_keepers_confirm_again(end):
             assert problems(web) == ""
             tasks.create_task(charge(vault, end))
             await asyncio.sleep(31)
-        assert problems(web).startswith("group 'g' has unconfirmed jobs")
+        assert problems(web).startswith("group 'g' had unconfirmed jobs")
         assert problems(web).endswith(
             "s ago: keeper#a: the job has not reached its disk yet; "
             "keeper#b: the job has not reached its disk yet"

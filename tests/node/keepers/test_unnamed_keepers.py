@@ -29,7 +29,7 @@ async def test_jobs_that_finish_before_the_workers_name_the_keepers_do_not_repea
             await vault.keeper(name)
         await asyncio.sleep(5)
         assert (vault.counts("pending"), vault.counts("refused")) == ([0] * 3, [20] * 3)
-        assert f"refuses, because {NOT_NAMED}" in problems(vault.keepers["a"])
+        assert f"refused, because {NOT_NAMED}" in problems(vault.keepers["a"])
         await vault.web.shutdown()
         await asyncio.sleep(400)
         await vault.stop()

@@ -355,7 +355,7 @@ async def test_overfull_copy_reports_it(monkeypatch):
         await b.shared_map("flags").ready()
         await a.shared_map("flags").put("key", b"on")
         await asyncio.sleep(1.0)
-        assert "map 'flags' is full" in b.health().reasons[0]
+        assert "map 'flags' was full" in b.health().reasons[0]
 
 
 @pytest.mark.slow

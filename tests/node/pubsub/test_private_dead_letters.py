@@ -156,7 +156,7 @@ async def test_stored_message_keeps_its_audience_after_a_restart(policy, tmp_pat
         async with net.node("w", store=store, policy=policy if is_private else public) as w:
             w.subscriber("pay.new", fail, dead_letter="pay.failed", **options)
             assert await received(letters) == [[b"old"] * is_private, []]
-            assert ("cannot publish dead letters" in str(w.health().reasons)) == (not is_private)
+            assert ("could not publish a dead letter" in str(w.health())) == (not is_private)
 
 
 @SIZES

@@ -170,7 +170,7 @@ async def test_health_names_a_subscriber_that_keeps_raising(pki):
     async with node(pki, "a") as a:
         a.subscriber("orders", fails, own=True)
         await a.broadcast_many([b""] * 5, "orders")
-        await until(lambda: "fails (topic 'orders') keeps raising" in "".join(a.health().reasons))
+        await until(lambda: "fails (topic 'orders') kept raising" in "".join(a.health().reasons))
 
 
 async def test_callback_that_never_awaits_does_not_starve_the_loop(source, subscribers):
