@@ -78,6 +78,7 @@ class ApplicationRecorder:
                     "name": each.name,
                     "confirmed": each.confirmed,
                     "unconfirmed": each.unconfirmed,
+                    "is_failing": each.is_failing,
                     **self._call_row(("kept_by", each.name), each.calls, now),
                 }
                 for each in status.confirmations()

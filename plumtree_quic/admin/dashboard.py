@@ -36,6 +36,8 @@ from plumtree_quic.observe.losses import LOSSES
 from plumtree_quic.security.audit import KINDS
 
 MAX_MEMBERS = 100
+# The top of the page names up to this many failed members, suspect members and silent seeds.
+MAX_NAMED = 10
 MAX_BRANCHES = 50
 MAX_ZONES = 20
 MAX_EVENTS = 50
@@ -58,10 +60,10 @@ _MEMBER_EVENT_TEXT = {
     "on_member_joined": "joined",
     "on_member_left": "left",
     "on_member_failed": "failed: it stopped responding and did not refute the suspicion",
-    "on_member_suspected": "is suspected: it is not responding",
-    "on_member_left_behind": "is lagging: this node no longer waits for it when publishing",
-    "on_member_caught_up": "caught up: this node waits for it again",
-    "on_fell_behind": "no longer waits for this node, which is lagging",
+    "on_member_suspected": "was suspected: it did not respond",
+    "on_member_left_behind": "fell behind: this node stopped waiting for it when publishing",
+    "on_member_caught_up": "caught up: this node resumed waiting for it",
+    "on_fell_behind": "stopped waiting for this node, which had fallen behind",
 }
 
 
@@ -171,9 +173,11 @@ def view(node: Node, recorder: HistoryRecorder) -> dict[str, Any]:
     stats = node.stats()
     now = time.monotonic()
     members = node.members()
-    # A link to a failed member lingers for a few seconds but is unusable.
-    failed_ids = {member.node_id for member in members if member.state is MemberState.DEAD}
-    links = {peer.node_id: peer for peer in node.peers() if peer.node_id not in failed_ids}
+    # A link to a member that has failed or left lingers for a few seconds but is unusable.
+    gone_ids = {
+        each.node_id for each in members if each.state in (MemberState.DEAD, MemberState.LEFT)
+    }
+    links = {peer.node_id: peer for peer in node.peers() if peer.node_id not in gone_ids}
     branches = node.tree()
     # A link is active if we push messages on it, or if the peer is our parent in a broadcast tree.
     active_ids = {branch.parent for branch in branches} | {key for key in links if links[key].eager}
@@ -182,6 +186,7 @@ def view(node: Node, recorder: HistoryRecorder) -> dict[str, Any]:
     # A replaced member needs no attention, and would otherwise be shown as failed for an hour.
     members = [member for member in members if member.node_id not in replaced]
     shown_members = _members_to_show(members, links, local_member)
+    silent_seeds = lifecycle_of(node).running().joiner.silent_seeds()
     expires_at = stats["certificate_not_after"]
     lifetime_s = expires_at - stats["certificate_not_before"]
     latencies = recorder.latencies()
@@ -212,8 +217,12 @@ def view(node: Node, recorder: HistoryRecorder) -> dict[str, Any]:
             _format_member(member, links.get(member.node_id), member.node_id in active_ids)
             for member in shown_members
         ],
-        "members_alive": stats["members_alive"],
+        "members_alive": len(_ids_in_state(members, MemberState.ALIVE)),
+        "members_suspect": _abbreviate(_ids_in_state(members, MemberState.SUSPECT)),
+        "members_failed": _abbreviate(_ids_in_state(members, MemberState.DEAD)),
+        "members_left": len(_ids_in_state(members, MemberState.LEFT)),
         "members_known": len(members),
+        "silent_seeds": _abbreviate(silent_seeds),
         "zones": _count_by_zone(members),
         "trees": [_format_branch(branch) for branch in branches[:MAX_BRANCHES]],
         "every_s": SAMPLE_INTERVAL_S,  # the interval between the values in "rates"
@@ -246,6 +255,14 @@ def _count_failures(node: Node, stats: Mapping[str, int]) -> Counter[str]:
     counts = failure_counts(node)
     counts["lost"] = sum(stats.get(key, 0) for key in LOSSES if key not in _POLICY_LOSSES)
     return counts
+
+
+def _ids_in_state(members: Iterable[Member], state: MemberState) -> list[NodeId]:
+    return sorted(member.node_id for member in members if member.state is state)
+
+
+def _abbreviate(names: Sequence[str]) -> dict[str, Any]:
+    return {"count": len(names), "first": names[:MAX_NAMED]}
 
 
 def _members_to_show(
@@ -292,8 +309,8 @@ def _format_branch(branch: Branch) -> dict[str, Any]:
 
 
 def _count_by_zone(members: Iterable[Member]) -> list[dict[str, Any]]:
-    """Count the known and alive members of each zone, largest zone first."""
-    known_counts = Counter(member.zone for member in members)
+    """Count each zone's alive members, and all that have not left. The largest zone is first."""
+    known_counts = Counter(each.zone for each in members if each.state is not MemberState.LEFT)
     alive_counts = Counter(member.zone for member in members if member.state is MemberState.ALIVE)
     return [
         {"zone": zone, "known": count, "alive": alive_counts[zone]}

@@ -75,6 +75,10 @@ class Seeds:
         """Also dial the members that this node knew before it restarted."""
         self._driver.dialer.dial_remembered(peers)
 
+    def dialed(self) -> list[str]:
+        """Return the seeds that the node dials, whether configured or passed to `join`."""
+        return list(self._driver.dialer.seeds)
+
     def progress(self, seeds: Collection[str] = ()) -> JoinProgress:
         """Return the state of the node's join, and of its dials to `seeds`."""
         driver = self._driver

@@ -130,6 +130,15 @@ class Joiner:
         self._state.driver()  # raises if the node is not running
         return self._seed_dialer.progress(seeds)
 
+    def silent_seeds(self) -> list[str]:
+        """Return the other seeds, each with its last error, if none has ever responded."""
+        progress = self.progress(self._seed_dialer.dialed())
+        # A seed that has dialed this node first is a member, and is then not dialed.
+        knows_a_seed = bool(self._status.seed_ids() - {self._state.node_id})
+        if progress.has_response or knows_a_seed:
+            return []
+        return [_with_reason(seed, error) for seed, error in progress.unresponsive.items()]
+
     def _dial(self, seeds: Collection[str]) -> list[str]:
         self._state.driver()  # raises if the node is not running
         return self._seed_dialer.dial(seeds, configured=self._seeds)

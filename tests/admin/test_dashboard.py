@@ -11,9 +11,10 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.proto.effects import FellBehind, MemberLagging
 from plumtree_quic.testing import cluster
 from tests.rigs import incident, inside
-from tests.rigs.nodes import node, quic
+from tests.rigs.nodes import node, quic, silent_address
 from tests.rigs.private import virtual
-from tests.rigs.waiting import until
+from tests.rigs.relay import free_port
+from tests.rigs.waiting import SPARE_HOST, until
 
 OTHERS = [NodeId(f"spiffe://test/node/n{number}") for number in range(500)]
 NEIGHBORS, SUSPECT, FAILED, LEFT = OTHERS[100:120], OTHERS[300], OTHERS[301], OTHERS[302]
@@ -63,6 +64,35 @@ async def test_large_cluster_lists_only_neighbors_and_failing_members(page_data)
     assert len(page_data["trees"]) == 50
 
 
+async def test_members_are_counted_by_state(page_data):
+    assert (page_data["members_alive"], page_data["members_left"]) == (497, 1)
+    assert page_data["members_suspect"] == {"count": 1, "first": [SUSPECT]}
+    assert page_data["members_failed"] == {"count": 2, "first": [NEIGHBORS[-1], FAILED]}
+
+
+def silent_seeds(each):
+    return view(each, HistoryRecorder(each))["silent_seeds"]["count"]
+
+
+@pytest.mark.parametrize("other_count", [0, 1])
+async def test_node_does_not_count_itself_among_the_silent_seeds(pki, other_count):
+    own = f"{SPARE_HOST}:{free_port(SPARE_HOST)}"
+    with silent_address() as other:
+        async with node(pki, listen=own, seeds=[own, *[other] * other_count]) as a:
+            assert silent_seeds(a) == other_count
+
+
+async def test_seed_that_dials_the_node_first_is_not_silent(pki):
+    seed = f"{SPARE_HOST}:{free_port(SPARE_HOST)}"
+    async with node(pki, seeds=[seed]) as a:
+        assert silent_seeds(a) == 1
+        async with node(pki, "b", listen=seed) as b:
+            await b.join([a.address])
+            await until(lambda: a.peer_count() == 1)
+            assert silent_seeds(a) == 0
+        assert silent_seeds(a) == 0
+
+
 async def test_security_event_is_a_sentence_with_elided_details(recorded):
     a, recorder = recorded
     for issuer in ("CN=a", "CN=" + "b" * 290):
@@ -82,8 +112,8 @@ async def test_lagging_events_name_the_slow_side(recorded):
         inside.emit(a, effect)
     await until(lambda: len(recorder.events()) == 2)
     assert [(each["who"], each["what"]) for each in recorder.events()] == [
-        ("c", "no longer waits for this node, which is lagging"),
-        ("b", "is lagging: this node no longer waits for it when publishing"),
+        ("c", "stopped waiting for this node, which had fallen behind"),
+        ("b", "fell behind: this node stopped waiting for it when publishing"),
     ]
 
 

@@ -3,6 +3,7 @@
 Screenshots are saved in the test's directory, and in $PLUMTREE_ARTEFACTS if that is set.
 """
 
+import contextlib
 import os
 import shutil
 from pathlib import Path
@@ -10,16 +11,20 @@ from pathlib import Path
 import pytest
 
 from benchmarks import screenshot
-from plumtree_quic import ConfigError, PlumtreeConfig, RemoteError
+from plumtree_quic import ConfigError, MemberState, PlumtreeConfig, RemoteError
+from plumtree_quic.admin import dashboard
 from plumtree_quic.admin.application import MAX_ROWS
 from plumtree_quic.admin.http import HttpServer
+from plumtree_quic.api.members import Member
+from plumtree_quic.ids import NodeId
 from plumtree_quic.node.application import ApplicationStatus
 from plumtree_quic.observe.application import GroupStats, KeptGroupStats
+from tests.rigs import inside
 from tests.rigs.browser import CHROMIUM, browser
 from tests.rigs.failed_jobs import broken_replica, declaring, fail_jobs
 from tests.rigs.incident import incident
 from tests.rigs.many_names import HANDLERS, add_handlers
-from tests.rigs.nodes import joined, node
+from tests.rigs.nodes import cluster, joined, node, silent_address
 from tests.rigs.pki import utc
 from tests.rigs.waiting import until
 from tests.rigs.workers import Worker, publish
@@ -47,6 +52,17 @@ ONE_FAILED = """(() => {
 })()"""
 SCROLLS_SIDEWAYS = """[...document.querySelectorAll("#application .scroll")]
   .some((panel) => panel.scrollWidth > panel.clientWidth)"""
+# Whether all the elements that match a selector are entirely in the window, and not covered.
+IN_VIEW = """((selector) => {
+  const elements = [...document.querySelectorAll(selector)];
+  return elements.length > 0 && elements.every((each) => {
+    const { left, right, top, bottom, width } = each.getBoundingClientRect();
+    return width > 0 && left >= 0 && right <= innerWidth && top >= 0 && bottom <= innerHeight &&
+      each.contains(document.elementFromPoint((left + right) / 2, (top + bottom) / 2));
+  });
+})"""
+# (width, height, dark) of a laptop and a small phone, each with its alarm color.
+WINDOWS = {(1280, 720, False): "rgb(163, 66, 12)", (360, 640, True): "rgb(242, 165, 112)"}
 # Mallory may not publish, so her topic appears in a security event.
 POLICY = """
 [[allow]]
@@ -69,6 +85,47 @@ async def texts(tab, selector):
     return await tab.value(
         f"[...document.querySelectorAll({selector!r})].map((e) => e.textContent)"
     )
+
+
+async def in_view(tab, selector):
+    return await tab.value(f"{IN_VIEW}({selector!r})")
+
+
+async def color(tab, selector):
+    return await tab.value(f"getComputedStyle(document.querySelector({selector!r})).color")
+
+
+async def columns(tab, table):
+    """Return the visible cells of a table's first row, by heading."""
+    return await tab.value(f"""Object.fromEntries(
+      [...byId({table!r}).rows[0].cells].filter((cell) => cell.checkVisibility()).map((cell) =>
+        [cell.closest("table").rows[0].cells[cell.cellIndex].innerText, cell.innerText]))""")
+
+
+async def each_window(tab, url, screenshots, name):
+    """Show the page in each of the WINDOWS, and yield the alarm color."""
+    for (width, height, dark), alarm in WINDOWS.items():
+        await tab.value("window.isPreviousPage = true")
+        await tab.show(url, width=width, height=height, dark=dark)
+        await tab.wait_for("!window.isPreviousPage && document.querySelector('#members tr')")
+        await tab.screenshot_window(screenshots / f"page-{width}-{name}.png")
+        assert await tab.value("document.documentElement.scrollWidth") <= width
+        yield alarm
+
+
+@contextlib.asynccontextmanager
+async def serving(each):
+    """Yield the URL of a node's page."""
+    server = HttpServer(each, "127.0.0.1:0")
+    await server.start()
+    try:
+        yield f"http://{server.address}/"
+    finally:
+        await server.close()
+
+
+def names_in_state(each, state):
+    return {member.node_id.name for member in each.members() if member.state is state}
 
 
 @pytest.fixture
@@ -129,7 +186,7 @@ async def test_page_shows_the_cluster_and_escapes_markup(pki, tmp_path, screensh
             # Stale data is marked.
             await server.close()
             await tab.wait_for("!document.querySelector('#stale').hidden")
-            assert "has not responded since" in await tab.value(
+            assert "not responding. The data below is stale" in await tab.value(
                 "document.querySelector('#stale').textContent"
             )
             badge = await tab.value("document.querySelector('#health').textContent")
@@ -178,8 +235,9 @@ async def test_phone_layout_shows_a_lone_node_and_unclipped_labels(pki, tmp_path
             await tab.show(f"http://{server.address}/", width=390)
             await tab.wait_for("document.querySelectorAll('#members tr').length === 1")
             figures = await tab.value("document.querySelector('#figures').textContent")
-            assert "no other members known" in figures
-            assert await texts(tab, "#application section:not([hidden]) p") == [
+            assert "no other members" in figures
+            assert await texts(tab, "#cluster li") == ["1 of 1 member alive"]
+            assert await texts(tab, "#application section:not([hidden]) > p") == [
                 "This node has no subscribers. Add one with @node.subscriber.",
                 "This node has no RPC handlers. Add one with @node.handler.",
                 "This node has sent no requests.",
@@ -285,24 +343,27 @@ async def test_unreadable_messages_are_received_but_not_delivered(pki, tmp_path,
         await server.close()
 
 
-async def test_declared_group_is_shown_with_its_failed_jobs(pki, tmp_path, screenshots):
+async def test_keeper_shows_its_pending_and_failed_jobs_on_the_first_screen(
+    pki, tmp_path, screenshots
+):
     async with (
-        declaring(pki, tmp_path / "state", max_messages=1_000) as web,
-        broken_replica(pki, web),
+        declaring(pki, tmp_path / "state", max_messages=1_000) as keeper,
+        serving(keeper) as url,
         browser(tmp_path / "profile") as tab,
     ):
-        server = HttpServer(web, "127.0.0.1:0")
-        await server.start()
-        await fail_jobs(web, 20)
-        await tab.show(f"http://{server.address}/", width=360)
-        await tab.wait_for("byId('subscribers').innerText.includes('oldest kept for')")
-        await tab.screenshot(screenshots / "page-360-declared.png")
-        (row,) = await texts(tab, "#subscribers tr")
-        assert row.startswith("declared group g")
-        assert "outbox 2% full" in row
-        assert "20 failed jobs to retry or discard" in await texts(tab, "#subscribers .warning")
-        assert (await tab.value(SCROLLS_SIDEWAYS), tab.problems) == (False, [])
-        await server.close()
+        async with broken_replica(pki, keeper):
+            await fail_jobs(keeper, 10)
+        await publish(keeper, 13, first=10)
+        await until(lambda: inside.kept_group_stats(keeper)[0].pending == 13)
+        await until(lambda: "has failed jobs" in str(keeper.health()))
+        async for alarm in each_window(tab, url, screenshots, "failed-jobs"):
+            row = await columns(tab, "jobs")
+            assert (row["Pending"], row["Failed"]) == ("13", "10")
+            assert row["Group"] == "g\n0 replicas · outbox 2% full"
+            assert await color(tab, "#jobs td:nth-child(3)") == alarm
+            assert await in_view(tab, "#jobs td")
+            assert await tab.value(SCROLLS_SIDEWAYS) is False
+        assert tab.problems == []
 
 
 async def test_keeper_shows_refused_and_uncopied_jobs_and_missing_keepers(
@@ -314,8 +375,8 @@ async def test_keeper_shows_refused_and_uncopied_jobs_and_missing_keepers(
         server = HttpServer(keeper, "127.0.0.1:0")
         await server.start()
         await tab.show(f"http://{server.address}/", width=360)
-        await tab.wait_for("byId('subscribers').innerText.includes('group g')")
-        assert await texts(tab, "#subscribers .warning") == [
+        await tab.wait_for("byId('jobs').rows.length")
+        assert await texts(tab, "#jobs .warning") == [
             "7 jobs refused since startup",
             "2 jobs not copied to this keeper",
             "1 keeper missing",
@@ -369,22 +430,21 @@ async def test_durable_group_is_shown_with_and_without_replicas(pki, tmp_path, s
         await tab.screenshot(screenshots / "page-1280-durable-replica.png")
 
         await tab.show(f"http://{servers[0].address}/", width=1280)
-        await tab.wait_for(
-            "byId('subscribers').innerText.includes('1 replica · keeping 0 messages')"
-        )
-        assert await texts(tab, "#subscribers .warning") == []
+        await tab.wait_for("byId('jobs').innerText.includes('1 replica')")
+        await tab.wait_for("byId('jobs').rows[0].cells[1].innerText === '0'")
+        assert await texts(tab, "#jobs .warning") == []
         await tab.screenshot(screenshots / "page-1280-durable-served.png")
 
         await worker.stop()
         await publish(web, 25)
         for width in (1280, 360):
             await tab.show(f"http://{servers[0].address}/", width=width)
-            await tab.wait_for("document.querySelector('#subscribers .warning')")
+            await tab.wait_for("document.querySelector('#jobs .warning')")
             await tab.screenshot(screenshots / f"page-{width}-durable-unserved.png")
             assert await tab.value(SCROLLS_SIDEWAYS) is False
-        (state,) = await texts(tab, "#subscribers .warning")
-        assert state.startswith("0 replicas · keeping 25 messages")
-        assert (await texts(tab, "#subscribers .number"))[0] == "25"
+        (state,) = await texts(tab, "#jobs .warning")
+        assert state.startswith("0 replicas")
+        assert (await columns(tab, "jobs"))["Pending"] == "25"
         assert (await tab.value("document.body.innerText")).count("no replica") == 1
         assert tab.problems == []
         for server in servers:
@@ -395,8 +455,9 @@ async def test_durable_group_is_shown_with_and_without_replicas(pki, tmp_path, s
 async def test_page_leads_with_the_problems_of_the_application(pki, tmp_path, screenshots):
     async with browser(tmp_path / "profile") as tab, incident(pki, tmp_path) as shop:
         await shop.cause_trouble()
+        url = f"http://{shop.addresses[0]}/"
         for width in (360, 1280):
-            await tab.show(f"http://{shop.addresses[0]}/", width=width)
+            await tab.show(url, width=width)
             await tab.wait_for("byId('reasons').innerText.includes('mallory on')")
             await tab.screenshot(screenshots / f"page-{width}-incident.png")
             assert await tab.value("document.documentElement.scrollWidth") <= width
@@ -411,16 +472,23 @@ async def test_page_leads_with_the_problems_of_the_application(pki, tmp_path, sc
         assert rows[0].startswith("send_receipt")
         assert rows[0].endswith("2 retries and 2 dead letters since startup · last error: KeyError")
         assert rows[1].startswith("update_stock")
-        assert rows[2].startswith("declared group billingcharge")
+        assert rows[2].startswith("durable group billingcharge")
+        assert await texts(tab, "#jobs bdi") == ["billing"]
         assert await texts(tab, "#handlers bdi") == ["price"]
         assert await texts(tab, "#requests bdi") == ["stock"]
         assert await texts(tab, "#maps bdi") == ["flags"]
-        assert await tab.value("byId('subscribers').getBoundingClientRect().bottom") < 900
+        assert await in_view(tab, "#subscribers tr:first-child")
         await shop.miss_a_confirmation()
         await tab.wait_for("!byId('confirmations').closest('section').hidden")
-        name, *_, unconfirmed = await texts(tab, "#confirmations td")
-        assert (name, unconfirmed) == ("payments0 confirmed, 1 unconfirmed since startup", "1")
-        await tab.screenshot(screenshots / "page-1280-confirmations.png")
+        async for alarm in each_window(tab, url, screenshots, "unconfirmed"):
+            row = await columns(tab, "confirmations")
+            assert row["Group"] == "payments\n1 unconfirmed in the last minute"
+            assert (row["Confirmed"], row["Unconfirmed"]) == ("0", "1")
+            assert await color(tab, "#confirmations td:last-child") == alarm
+            await tab.value("byId('confirmations').closest('section').scrollIntoView()")
+            assert await in_view(tab, "#confirmations td:last-child")
+            assert await tab.value(SCROLLS_SIDEWAYS) is False
+        await tab.screenshot_window(screenshots / "page-360-confirmations.png")
         assert tab.problems == []
 
 
@@ -447,3 +515,213 @@ async def test_failing_and_active_handlers_come_first_among_200(pki, tmp_path, s
             assert not await tab.value(SCROLLS_SIDEWAYS)
             assert tab.problems == []
         await server.close()
+
+
+async def test_first_screen_names_failed_members_and_counts_those_that_left(
+    pki, tmp_path, screenshots
+):
+    config = PlumtreeConfig.lan(probe_interval=0.3, probe_timeout=0.15, suspicion_timeout=1.0)
+    async with (
+        cluster(pki, ("orders", "web", "mail", "billing", "search", "cron"), config) as nodes,
+        serving(nodes[0]) as url,
+    ):
+        orders, _, _, billing, search, cron = nodes
+        await cron.leave()
+        await until(lambda: names_in_state(orders, MemberState.LEFT))
+        inside.abort(billing)
+        inside.abort(search)
+        await until(lambda: names_in_state(orders, MemberState.DEAD) == {"billing", "search"})
+        for each in nodes[:3]:  # the browser's startup can delay their probes
+            inside.disable_suspicion(inside.core(each))
+        await until(
+            lambda: all(len(names_in_state(each, MemberState.ALIVE)) == 3 for each in nodes[:3])
+        )
+        async with browser(tmp_path / "profile") as tab:
+            async for alarm in each_window(tab, url, screenshots, "two-of-five-failed"):
+                lines = await texts(tab, "#cluster li")
+                assert lines == ["3 of 5 members alive", "2 failed: billing, search", "1 has left"]
+                assert await in_view(tab, "#cluster li")
+                assert await color(tab, "#cluster li:nth-child(2)") == alarm
+                assert await color(tab, "#cluster li:nth-child(3)") != alarm
+                assert (await tab.value("document.title")).endswith(", 2 failed")
+                assert (await texts(tab, "#figures > div"))[1].startswith("Links2")
+            assert tab.problems == []
+
+
+async def test_suspect_is_named_and_is_not_alive(pki, tmp_path, screenshots):
+    config = PlumtreeConfig.lan(probe_interval=0.3, probe_timeout=0.15, suspicion_timeout=600)
+    async with (
+        cluster(pki, ("orders", "web"), config) as (orders, web),
+        serving(orders) as url,
+        browser(tmp_path / "profile") as tab,
+    ):
+        inside.stop_receiving(web)
+        await until(lambda: names_in_state(orders, MemberState.SUSPECT))
+        async for alarm in each_window(tab, url, screenshots, "suspect"):
+            assert "Members alive1of 2" in await texts(tab, "#figures > div")
+            assert await texts(tab, "#cluster li") == ["1 of 2 members alive", "1 suspect: web"]
+            assert await color(tab, "#cluster li:last-child") == alarm
+            assert await in_view(tab, "#cluster li")
+        assert "web was suspected" in await tab.value("byId('events').innerText")
+        inside.abort(web)
+        inside.abort(orders)
+
+
+async def test_first_screen_stays_usable_with_hundreds_of_failed_members(
+    pki, tmp_path, monkeypatch, screenshots
+):
+    states = [*[MemberState.DEAD] * 300, *[MemberState.SUSPECT] * 40, *[MemberState.LEFT] * 1200]
+    others = [
+        Member(NodeId(f"spiffe://test/api#{'7d9f8b6c5d-' * 4}{at:04}"), state, (), 1, 0, "", b"")
+        for at, state in enumerate(states)
+    ]
+    async with (
+        make_node(pki, "orders") as orders,
+        serving(orders) as url,
+        browser(tmp_path / "profile") as tab,
+    ):
+        members = orders.members() + others
+        monkeypatch.setattr(type(orders), "members", lambda _self: members)
+        async for _ in each_window(tab, url, screenshots, "many-failed"):
+            alive, failed, suspect, left = await texts(tab, "#cluster li")
+            assert (alive, left) == ("1 of 341 members alive", "1,200 have left")
+            assert failed.startswith("300 failed: api#")
+            assert failed.endswith("-0002 and 297 more")
+            assert suspect.endswith("-0302 and 37 more"), "although the table has no room for them"
+            assert await in_view(tab, "#cluster li, #problems > div")
+        assert tab.problems == []
+
+
+async def test_first_screen_says_that_no_seed_has_answered(pki, tmp_path, screenshots):
+    async with browser(tmp_path / "profile") as tab:
+        with silent_address() as seed:
+            async with node(pki, "orders", seeds=[seed]) as orders, serving(orders) as url:
+                async for alarm in each_window(tab, url, screenshots, "no-seed"):
+                    alive, seeds = await texts(tab, "#cluster li")
+                    assert alive == "1 of 1 member alive"
+                    assert seeds.startswith("No seed has answered: ")
+                    assert seed in seeds
+                    assert await color(tab, "#cluster li:last-child") == alarm
+                    assert await in_view(tab, "#cluster li")
+                async with node(pki, "web") as web:
+                    await orders.join([web.address])
+                    await tab.wait_for("byId('cluster').innerText === '2 of 2 members alive'")
+
+
+async def test_polling_continues_after_an_error_while_drawing(pki, tmp_path, monkeypatch):
+    damage = {}
+    monkeypatch.setattr(
+        "plumtree_quic.admin.http.view", lambda *arguments: dashboard.view(*arguments) | damage
+    )
+    async with make_node(pki, "orders") as orders, browser(tmp_path / "profile") as tab:
+        async with serving(orders) as url:
+            await tab.show(url, width=360)
+            await tab.wait_for("document.querySelector('#members tr')")
+            damage["events"] = None
+            await tab.wait_for("byId('health').innerText === '? Page error'")
+            assert await in_view(tab, "#stale")
+            assert await tab.value("document.title") == "orders: page error"
+            damage.clear()
+            await tab.wait_for("byId('stale').hidden")
+            assert await tab.value("byId('health').innerText") != "? Page error"
+            damage["members"] = None
+            await tab.wait_for("!byId('stale').hidden")
+        await tab.wait_for("byId('health').innerText === '? No response'")
+
+
+async def test_stale_warning_stays_in_view_and_survives_a_redraw(pki, tmp_path, screenshots):
+    async with make_node(pki, "orders") as orders, browser(tmp_path / "profile") as tab:
+        async with serving(orders) as url:
+            await tab.show(url)
+            await tab.wait_for("document.querySelector('#members tr')")
+        await tab.wait_for("!byId('stale').hidden")
+        for width, height, _ in WINDOWS:
+            await tab.resize(width, height)
+            # Return at once, before the next failed request could restore the badge.
+            badge = await tab.value("dispatchEvent(new Event('resize')), byId('health').innerText")
+            assert badge == "? No response"
+            await tab.value("scrollTo(0, 600)")
+            assert await tab.value("scrollY") == 600
+            await tab.screenshot_window(screenshots / f"page-{width}-stale.png")
+            assert await in_view(tab, "#stale")
+
+
+async def test_page_that_was_hidden_does_not_show_old_health(pki, tmp_path):
+    def set_hidden(is_hidden, clock_step_ms=0):
+        return tab.value(f"""(() => {{
+          const now = Date.now;
+          Date.now = () => now() + {clock_step_ms};
+          Object.defineProperty(document, "hidden", {{ value: {is_hidden}, configurable: true }});
+          document.dispatchEvent(new Event("visibilitychange"));
+          return [document.title, byId("health").innerText, byId("stale").hidden];
+        }})()""")
+
+    async with (
+        make_node(pki, "orders") as orders,
+        serving(orders) as url,
+        browser(tmp_path / "profile") as tab,
+    ):
+        await tab.show(url)
+        await tab.wait_for("document.querySelector('#members tr')")
+        paused = ["orders: paused", "… Paused", False]
+        assert await set_hidden("true") == paused
+        assert await set_hidden("false", clock_step_ms=3_600_000) == paused
+        await tab.wait_for("byId('stale').hidden && !document.title.includes('paused')")
+
+
+async def test_reason_that_is_over_is_in_the_past_tense(pki, tmp_path):
+    async with (
+        make_node(pki, "orders") as orders,
+        serving(orders) as url,
+        browser(tmp_path / "profile") as tab,
+    ):
+        orders.handler("price", lambda _: 1 / 0)
+        for _ in range(5):
+            with pytest.raises(RemoteError):
+                await orders.request(orders.id, b"", handler="price")
+        await tab.show(url, width=360)
+        await tab.wait_for("document.querySelector('#members tr')")
+        reasons = await tab.value("byId('reasons').innerText")
+        assert "kept raising exceptions in the last minute" in reasons
+
+
+async def test_rows_keep_their_order_under_the_keyboard_focus(pki, tmp_path):
+    async def publish_from(*publishers):
+        for each in publishers:
+            delivered = a.stats()["messages_delivered"]
+            await each.broadcast(b"x")
+            await until(lambda count=delivered: a.stats()["messages_delivered"] > count)
+
+    async def names(selector):
+        return "".join(text[0] for text in await texts(tab, selector))
+
+    async with (
+        cluster(pki, "abcd") as (a, b, c, d),
+        serving(a) as url,
+        browser(tmp_path / "profile") as tab,
+    ):
+        for name in "xy":
+            a.handler(name, lambda _: 1 / 0)
+        await publish_from(b, c)
+        await tab.show(url, width=360)
+        await tab.wait_for("byId('trees').children.length === 2")
+        assert (await names("#trees b"), await names("#handlers bdi")) == ("cb", "xy")
+
+        await tab.value("document.querySelector('[data-origin$=\"/c\"]').focus()")
+        await publish_from(b, d)
+        await tab.wait_for("byId('trees').children.length === 3")
+        assert await names("#trees b") == "cbd"
+        assert await tab.value("document.activeElement.dataset.origin") == c.id
+        # The focus stays on its row when one above it disappears.
+        await tab.value("document.querySelector('[data-origin$=\"/b\"]').focus()")
+        focused = await tab.value("view.trees.pop(), draw(), document.activeElement.dataset.origin")
+        assert focused == b.id
+
+        await tab.value("byId('handlers').closest('.scroll').focus()")
+        with pytest.raises(RemoteError):
+            await b.request(a.id, b"", handler="y")
+        await tab.wait_for("document.querySelector('#handlers .warning')")
+        assert (await names("#trees b"), await names("#handlers bdi")) == ("dbc", "xy")
+        await tab.value("document.activeElement.blur(), draw()")
+        assert await names("#handlers bdi") == "yx"
+        assert tab.problems == []

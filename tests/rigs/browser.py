@@ -95,6 +95,11 @@ class Tab:
         reply = await self.call("Page.captureScreenshot", **options)
         path.write_bytes(base64.b64decode(reply["data"]))
 
+    async def screenshot_window(self, path):
+        """Save the visible part of the page as a PNG file."""
+        reply = await self.call("Page.captureScreenshot")
+        path.write_bytes(base64.b64decode(reply["data"]))
+
 
 @contextlib.asynccontextmanager
 async def browser(folder):

@@ -4,11 +4,20 @@
 
 const POLL_INTERVAL_MS = 2000;
 const FETCH_TIMEOUT_MS = 4000;
+// One slow response is not enough to make the data stale.
+const STALE_AFTER_MS = POLL_INTERVAL_MS + FETCH_TIMEOUT_MS + 1000;
 const MAX_INSTANCE_CHARACTERS = 24; // the row's tooltip shows the full name
+const MAX_LIST_CHARACTERS = 90; // about three lines on a phone
 const MAX_NAME_CHARACTERS = 60; // of topics and functions, which also have tooltips
 const SVG = "http://www.w3.org/2000/svg";
 const STATES = { alive: "alive", suspect: "suspect", dead: "failed", left: "left" };
 const HEALTH = { healthy: "✓ Healthy", degraded: "! Degraded", unhealthy: "✕ Unhealthy" };
+// Why the page may be out of date.
+const STALE = {
+  silent: { icon: "?", badge: "No response", text: "This node is not responding." },
+  broken: { icon: "?", badge: "Page error", text: "The page could not be updated. Try reloading it." },
+  paused: { icon: "…", badge: "Paused", text: "Updating …" },
+};
 const EVENT_LABELS = { security: "Security:", loss: "Message loss:", delay: "Delivery delay:" };
 const SUBSCRIBER_KINDS = { iterator: "Iterator", client: "Local client" };
 const FAILURES = {
@@ -26,6 +35,10 @@ const number = (value, digits = 0) =>
 const plural = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
 
 let view = null; // the latest response from /view (see admin/dashboard.py)
+let receivedAt = Date.now(); // unlike performance.now(), this clock runs while the machine sleeps
+let failure = null; // the entry of STALE for the latest request, or null if it was drawn
+let drawnAt = null; // the time of the latest view that was drawn completely, in Unix seconds
+let isPolling = false;
 let selectedOrigin = null; // the publisher whose route is highlighted
 
 // --- elements -----------------------------------------------------------------------------------
@@ -66,6 +79,33 @@ function patchChildren(parent, children) {
     }
   });
   before.slice(after.length).forEach((node) => node.remove());
+}
+
+// Like `patchChildren`, for rows that a `data-key` identifies. While the keyboard's focus is on the
+// list or in it, the rows keep their order, and new ones are added at the end.
+function patchRows(parent, rows) {
+  const counts = new Map();
+  for (const { dataset } of rows.filter((row) => "key" in row.dataset)) {
+    const count = counts.get(dataset.key) ?? 0; // two subscribers can look the same
+    counts.set(dataset.key, count + 1);
+    dataset.key = `${count} ${dataset.key}`;
+  }
+  if (!(parent.closest(".scroll") ?? parent).contains(document.activeElement)) {
+    patchChildren(parent, rows);
+    return;
+  }
+  const remaining = new Map(rows.map((row) => [row.dataset.key, row]));
+  const kept = [];
+  for (const existing of [...parent.children]) {
+    const { key } = existing.dataset;
+    if (key !== undefined && remaining.has(key)) {
+      kept.push(remaining.get(key));
+      remaining.delete(key);
+    } else {
+      existing.remove(); // otherwise, the rows below it would each take over another's element
+    }
+  }
+  patchChildren(parent, [...kept, ...remaining.values()]);
 }
 
 // --- formatting ---------------------------------------------------------------------------------
@@ -115,6 +155,41 @@ function milliseconds(value) {
 
 function timeOfDay(seconds) {
   return new Date(seconds * 1000).toLocaleTimeString("en-GB");
+}
+
+// --- cluster ------------------------------------------------------------------------------------
+
+const memberCount = () =>
+  view.members_alive + view.members_suspect.count + view.members_failed.count;
+
+// Return the cluster's problems, each with the first few members or seeds that it concerns.
+function clusterProblems(label) {
+  const { members_failed: failed, members_suspect: suspect, silent_seeds: seeds } = view;
+  const members = (state, { count, first }) =>
+    ({ text: `${number(count)} ${state}`, count, names: first.map(label) });
+  return [
+    members("failed", failed),
+    members("suspect", suspect),
+    { text: "No seed has answered", count: seeds.count, names: seeds.first },
+  ].filter(({ count }) => count);
+}
+
+// List as many names as fit in a few lines, and count the rest.
+function nameList(names, count = names.length) {
+  const shown = names.filter((_, index) =>
+    index === 0 || names.slice(0, index + 1).join(", ").length <= MAX_LIST_CHARACTERS);
+  const rest = count - shown.length;
+  return elide(shown.join(", "), 2 * MAX_LIST_CHARACTERS) + (rest ? ` and ${number(rest)} more` : "");
+}
+
+function clusterItems(label) {
+  const { members_alive: alive, members_left: left } = view;
+  return [
+    element("li", {}, element("b", {}, `${number(alive)} of ${plural(memberCount(), "member")} alive`)),
+    ...clusterProblems(label).map(({ text, count, names }) =>
+      element("li", { class: "warning" }, element("b", {}, `${text}: `), nameList(names, count))),
+    ...(left ? [element("li", {}, `${number(left)} ${left === 1 ? "has" : "have"} left`)] : []),
+  ];
 }
 
 // --- key metrics --------------------------------------------------------------------------------
@@ -168,11 +243,9 @@ function metricCards() {
   const { rates, recent_rates: recent, latency_ms: { half: p50, most: p99 } } = view;
   const links = view.members.filter((member) => member.link);
   const active = links.filter((member) => member.link.carries).length;
-  const notAlive = view.members_known - view.members_alive;
   return [
     metricCard("Members alive", number(view.members_alive),
-      notAlive ? `${number(notAlive)} suspect, failed or departed`
-        : view.members_known > 1 ? "no members missing" : "no other members known"),
+      memberCount() > 1 ? `of ${number(memberCount())}` : "no other members"),
     metricCard("Links", number(links.length),
       `${number(active)} active, ${number(links.length - active)} on standby`),
     expiryCard(),
@@ -205,7 +278,7 @@ function numberCell(text, isWarning = false) {
   return element("td", { class: isWarning ? "number warning" : "number" }, text);
 }
 
-const rateCell = (rate) => numberCell(rate ? number(rate, rate < 10 ? 1 : 0) : "–");
+const rateText = (rate) => (rate ? number(rate, rate < 10 ? 1 : 0) : "–");
 
 // A second line in a cell, shown only if `count` is not zero.
 function warningNote(count, text) {
@@ -215,10 +288,10 @@ function warningNote(count, text) {
 function topicRow(row) {
   const { topic } = row;
   const privacy = row.readable ? "private" : "private, not readable on this node";
-  return element("tr", { class: topic === null ? "other" : null },
+  return element("tr", { class: topic === null ? "other" : null, "data-key": topic },
     element("td", {}, topic === null ? element("i", {}, "other topics") : userText(topic),
       row.private ? element("span", { class: "muted note" }, privacy) : null),
-    rateCell(row.published_per_s), rateCell(row.received_per_s));
+    numberCell(rateText(row.published_per_s)), numberCell(rateText(row.received_per_s)));
 }
 
 const note = (...children) => element("span", { class: "muted note" }, ...children);
@@ -244,31 +317,65 @@ function failureNotes(row) {
   return warningNote(failures.length || row.dead_letters, parts.join(" · "));
 }
 
-// `row` has no `failed` if this node does not make the calls.
-function callCells(row) {
+function speedCells(row) {
   // A percentile beyond the histogram's last bucket has no upper bound.
   const latency = (bound) => !row?.calls ? "–"
     : bound === null ? "> 60 s" : `≤ ${milliseconds(bound)}`;
   return [
-    rateCell(row?.calls_per_s),
+    element("td", { class: "number rate" }, rateText(row?.calls_per_s)),
     element("td", { class: "number p50" }, latency(row?.p50_ms)),
-    numberCell(latency(row?.p99_ms)),
-    numberCell(row?.failed ? number(failedCount(row)) : "–", failedCount(row) > 0),
+    element("td", { class: "number p99" }, latency(row?.p99_ms)),
   ];
 }
 
+// `row` has no `failed` if this node does not make the calls.
+function callCells(row) {
+  return [...speedCells(row),
+    numberCell(row?.failed ? number(failedCount(row)) : "–", failedCount(row) > 0)];
+}
+
 function handlerRow(handler) {
-  return element("tr", {},
+  return element("tr", { "data-key": handler.name },
     element("td", {}, userText(handler.name), failureNotes(handler),
       warningNote(handler.queued, `${number(handler.queued ?? 0)} queued`)),
     ...callCells(handler));
 }
 
 function confirmationRow(group) {
-  const totals = `${number(group.confirmed)} confirmed, ${number(group.unconfirmed)} unconfirmed`;
-  return element("tr", {},
-    element("td", {}, userText(group.name), note(`${totals} since startup`)),
-    ...callCells(group));
+  const recent = failedCount(group);
+  return element("tr", { "data-key": group.name },
+    element("td", {}, userText(group.name),
+      warningNote(recent, `${number(recent)} unconfirmed in the last minute`)),
+    ...speedCells(group),
+    numberCell(number(group.confirmed)),
+    numberCell(number(group.unconfirmed), recent > 0 || group.is_failing));
+}
+
+// A group for which this node keeps jobs, as a publisher or a keeper.
+function jobsRow(kept) {
+  const facts = [
+    plural(kept.replicas, "replica"),
+    kept.is_declared ? `outbox ${number(100 * kept.used)}% full`
+      : kept.pending && `${number(100 * kept.used)}% of retention used`,
+    kept.canceled && `${number(kept.canceled)} canceled`,
+  ];
+  return element("tr", { "data-key": kept.name },
+    element("td", {}, userText(kept.name),
+      element("span", { class: kept.problem ? "muted note warning" : "muted note" },
+        facts.filter(Boolean).join(" · ")),
+      warningNote(kept.refused, `${plural(kept.refused, "job")} refused since startup`),
+      warningNote(kept.uncopied, `${plural(kept.uncopied, "job")} not copied to this keeper`),
+      warningNote(kept.missing_keepers, `${plural(kept.missing_keepers, "keeper")} missing`)),
+    numberCell(number(kept.pending)),
+    numberCell(number(kept.failed), kept.failed > 0),
+    numberCell(!kept.pending && !kept.failed ? "–"
+      : kept.oldest_s < 1 ? "< 1 s" : duration(kept.oldest_s)));
+}
+
+function jobsRows() {
+  return [...view.kept_groups]
+    .sort((a, b) => Boolean(b.failed) - Boolean(a.failed) || Boolean(b.problem) - Boolean(a.problem))
+    .map(jobsRow);
 }
 
 function subscriberName(subscriber) {
@@ -289,84 +396,76 @@ function subscriberEntry(subscriber) {
     failureNotes(subscriber),
     warningNote(unread, `up to ${number(unread)} more in the store`),
     warningNote(dropped, `${number(dropped)} dropped`));
-  return { cell, backlog, calls: subscriber };
+  const key = JSON.stringify([subscriber.kind, subscriber.index, durableName, subscriber.patterns]);
+  return { key, cell, backlog, calls: subscriber };
 }
 
-// This node can be a replica of the group, keep messages for it, or both.
-function groupEntry(name) {
-  const group = view.groups.find((each) => each.name === name);
-  const kept = view.kept_groups.find((each) => each.name === name);
-  const { replicas } = group ?? kept;
-  const calls = group?.subscriber;
-  const dropped = Object.values(group?.dropped ?? {}).reduce((sum, count) => sum + count, 0);
+// A group of which this node is a replica.
+function groupEntry(group) {
+  const { name, backlog, subscriber: calls } = group;
+  const dropped = Object.values(group.dropped).reduce((sum, count) => sum + count, 0);
   const facts = [
-    plural(replicas, "replica"),
-    group && `${number(group.handled)} handled here`,
-    group?.lent && `${number(group.lent)} lent`,
-    group?.borrowed && `${number(group.borrowed)} borrowed`,
-    group?.retrying && `${number(group.retrying)} waiting for a retry`,
-    group?.backlog && `oldest message ${number(group.oldest_s, 1)} s`,
-    kept && `keeping ${plural(kept.pending, "message")}`,
-    kept?.oldest_s >= 1 && `oldest kept for ${duration(kept.oldest_s)}`,
-    kept?.is_declared ? `outbox ${number(100 * kept.used)}% full` :
-      kept?.pending && `${number(100 * kept.used)}% of retention used`,
+    plural(group.replicas, "replica"),
+    `${number(group.handled)} handled here`,
+    group.lent && `${number(group.lent)} lent`,
+    group.borrowed && `${number(group.borrowed)} borrowed`,
+    group.retrying && `${number(group.retrying)} waiting for a retry`,
+    group.waits_for?.length && `waiting for ${nameList(group.waits_for.map(makeLabeler()))} to stop`,
+    backlog && `oldest message ${number(group.oldest_s, 1)} s`,
   ];
-  const kind = kept?.is_declared ? "declared " : kept || group.is_durable ? "durable " : "";
-  const cell = element("td", {}, `${kind}group `, userText(name),
+  const cell = element("td", {}, group.is_durable ? "durable group " : "group ", userText(name),
     calls ? note(subscriberName(calls), " · ", ...patternList(calls)) : null,
-    element("span", { class: kept?.problem ? "muted note warning" : "muted note" },
-      facts.filter(Boolean).join(" · ")),
+    note(facts.filter(Boolean).join(" · ")),
     calls ? failureNotes(calls) : null,
-    warningNote(kept?.failed, `${plural(kept?.failed ?? 0, "failed job")} to retry or discard`),
-    warningNote(kept?.refused, `${plural(kept?.refused ?? 0, "job")} refused since startup`),
-    warningNote(kept?.uncopied, `${plural(kept?.uncopied ?? 0, "job")} not copied to this keeper`),
-    warningNote(kept?.missing_keepers, `${plural(kept?.missing_keepers ?? 0, "keeper")} missing`),
     warningNote(dropped, `${number(dropped)} dropped`));
-  return { cell, backlog: Math.max(group?.backlog ?? 0, kept?.pending ?? 0), calls };
+  return { key: `group ${name}`, cell, backlog, calls };
 }
 
 // Rows with a warning come first, and then the largest backlogs.
 function subscriberEntries() {
-  const names = new Set([...view.groups, ...view.kept_groups].map((group) => group.name));
   const hasWarning = ({ cell }) => cell.querySelector(".warning") !== null;
-  return [...[...names].map(groupEntry), ...view.subscribers.map(subscriberEntry)]
+  return [...view.groups.map(groupEntry), ...view.subscribers.map(subscriberEntry)]
     .sort((a, b) => hasWarning(b) - hasWarning(a) ||
       failedCount(b.calls) - failedCount(a.calls) || b.backlog - a.backlog);
 }
 
 function mapRow(map) {
-  return element("tr", {},
+  return element("tr", { "data-key": map.name },
     element("td", {}, userText(map.name), warningNote(!map.is_ready, "not loaded yet")),
     numberCell(number(map.keys)), numberCell(number(map.bytes)),
     numberCell(number(map.writers), !map.writers));
 }
 
-function drawPanel(id, rows, caption, emptyText) {
-  patchChildren(byId(id), rows);
+// Without an `emptyText`, a panel that has no rows is hidden.
+function drawPanel(id, rows, caption, emptyText = "") {
+  patchRows(byId(id), rows);
   byId(id).closest(".scroll").hidden = !rows.length;
+  byId(id).closest("section").hidden = !rows.length && !emptyText;
   byId(`${id}-text`).textContent = rows.length ? caption : emptyText;
 }
 
 function drawApplication() {
   const { topics, subscribers, subscriber_count: count, client_dead_letters: letters } = view;
   const entries = subscriberEntries();
-  patchChildren(byId("problems"), problemCards(entries.map((entry) => entry.backlog)));
+  patchChildren(byId("problems"), problemCards(
+    [...entries.map((entry) => entry.backlog), ...view.kept_groups.map((kept) => kept.pending)]));
+  drawPanel("jobs", jobsRows(),
+    "Kept on this node. Failed jobs wait until they are retried or discarded.");
+  drawPanel("confirmations", failingFirst(view.confirmations).map(confirmationRow),
+    "Calls of kept_by since startup, from this node and its clients.");
   const caption = "Duration and failures in the last minute.";
   const notes = (count > subscribers.length
     ? ` Showing ${subscribers.length} of ${number(count)} subscribers.` : "") +
     (letters ? ` Local clients have published ${plural(letters, "dead letter")}.` : "");
   drawPanel("subscribers",
-    entries.map(({ cell, backlog, calls }) =>
-      element("tr", {}, cell, numberCell(number(backlog)), ...callCells(calls))),
+    entries.map(({ key, cell, backlog, calls }) =>
+      element("tr", { "data-key": key }, cell, numberCell(number(backlog)), ...callCells(calls))),
     caption + notes, `This node has no subscribers. Add one with @node.subscriber.${notes}`);
   drawPanel("handlers", failingFirst(view.handlers).map(handlerRow),
     `${plural(view.handlers.length, "handler")}. ${caption}`,
     "This node has no RPC handlers. Add one with @node.handler.");
   drawPanel("requests", failingFirst(view.requests).map(handlerRow),
     `From this node and its clients. ${caption}`, "This node has sent no requests.");
-  byId("confirmations").closest("section").hidden = !view.confirmations.length;
-  drawPanel("confirmations", failingFirst(view.confirmations).map(confirmationRow),
-    `Calls of kept_by, from this node and its clients. ${caption}`, "");
   drawPanel("maps", view.maps.map(mapRow), "This node's copies.", "This node has no shared maps.");
   drawPanel("topics", topics.map(topicRow),
     "The last 10 seconds. Unreadable messages are received but not delivered.",
@@ -557,7 +656,7 @@ function treeItems(label) {
   if (!view.trees.length) {
     return [element("li", { class: "muted" }, "No messages yet.")];
   }
-  return view.trees.map((tree) => element("li", {},
+  return view.trees.map((tree) => element("li", { "data-key": tree.origin },
     element("button",
       { type: "button", "data-origin": tree.origin,
         "aria-pressed": String(tree.origin === selectedOrigin) },
@@ -585,7 +684,7 @@ function memberRows(label) {
     (b.id === view.id) - (a.id === view.id) || rank[a.state] - rank[b.state] ||
     (a.link === null) - (b.link === null) ||
     label(a.id).localeCompare(label(b.id), "en", { numeric: true }));
-  return sorted.map((member) => element("tr", {},
+  return sorted.map((member) => element("tr", { "data-key": member.id },
     element("td", { title: member.id, "data-zone": member.zone }, label(member.id)),
     element("td", { class: rank[member.state] ? null : "warning" }, STATES[member.state]),
     element("td", { class: "zone" }, member.zone || "–"),
@@ -621,19 +720,18 @@ function eventItems() {
 
 // --- main loop ----------------------------------------------------------------------------------
 
-function draw() {
+function drawView() {
   const label = makeLabeler();
   const reasons = [
     ...view.health.reasons.filter((reason) => !view.not_ready.includes(reason)),
     ...view.not_ready.map((reason) => `not ready: ${reason}`),
     ...view.notices.map((notice) => `note: ${notice}`),
   ];
-  document.title = `${view.name}: ${view.health.status}`;
   byId("name").textContent = view.name;
   byId("where").textContent = [view.id, view.address, view.zone && `zone ${view.zone}`]
     .filter(Boolean).join(" · ");
-  byId("health").textContent = HEALTH[view.health.status];
-  byId("health").classList.toggle("warning", view.health.status !== "healthy");
+  byId("cluster").hidden = false;
+  patchChildren(byId("cluster"), clusterItems(label));
   byId("reasons").hidden = !reasons.length;
   patchChildren(byId("reasons"), reasons.map((reason) => element("li", {}, reason)));
   document.querySelector("main").hidden = false;
@@ -644,8 +742,8 @@ function draw() {
     ? `Messages from ${label(selectedOrigin)}: ${routeText(tree, label)}.`
     : "As seen from this node. If an active link fails, a standby link takes over.";
   drawGraph(label);
-  patchChildren(byId("trees"), treeItems(label));
-  patchChildren(byId("members"), memberRows(label));
+  patchRows(byId("trees"), treeItems(label));
+  patchRows(byId("members"), memberRows(label));
   byId("members-text").textContent = membersText();
   document.querySelectorAll(".zone").forEach((cell) => {
     cell.hidden = view.zones.length < 2;
@@ -658,29 +756,70 @@ function draw() {
   byId("updated").textContent = `plumtree-quic ${view.version}, as of ${timeOfDay(view.at)}`;
 }
 
+function setText(id, text) {
+  if (byId(id).textContent !== text) byId(id).textContent = text; // screen readers repeat each write
+}
+
+// Draw the title, the badge and the warning. Only current data may show the node's health.
+function drawStatus() {
+  // A hidden page does not poll, but its title is still visible.
+  const isOld = document.hidden || Date.now() - receivedAt > STALE_AFTER_MS;
+  const stale = failure ?? (isOld ? STALE.paused : null);
+  byId("stale").hidden = stale === null;
+  if (stale !== null) {
+    const date = drawnAt === null ? null : new Date(drawnAt * 1000);
+    const day = date?.toDateString() === new Date().toDateString() ? ""
+      : ` on ${date?.toLocaleDateString("en", { month: "long", day: "numeric" })}`;
+    setText("stale", date === null ? stale.text
+      : `${stale.text} The data below is stale: it is from ${timeOfDay(drawnAt)}${day}.`);
+    setText("health", `${stale.icon} ${stale.badge}`);
+    byId("health").classList.add("warning");
+    document.title = `${byId("name").textContent}: ${stale.badge.toLowerCase()}`;
+  } else if (view !== null) {
+    const { status } = view.health;
+    const problems = clusterProblems(makeLabeler()).map(({ text }) => text.toLowerCase());
+    setText("health", HEALTH[status]);
+    byId("health").classList.toggle("warning", status !== "healthy");
+    document.title = `${view.name}: ${[status, ...problems].join(", ")}`;
+  }
+}
+
+function draw() {
+  try {
+    if (view !== null) {
+      drawView();
+      drawnAt = view.at;
+    }
+  } catch (error) {
+    console.error(error);
+    failure ??= STALE.broken;
+  }
+  drawStatus();
+}
+
 async function refresh() {
   try {
     const response = await fetch("view",
       { cache: "no-store", signal: AbortSignal.timeout(FETCH_TIMEOUT_MS) });
     if (!response.ok) throw new Error(await response.text());
     view = await response.json();
-    byId("stale").hidden = true;
+    receivedAt = Date.now();
+    failure = null;
   } catch {
-    byId("stale").textContent = view === null ? "This node is not responding."
-      : `This node has not responded since ${timeOfDay(view.at)}. The data below is stale.`;
-    byId("stale").hidden = false;
-    // The last reported health may no longer be accurate.
-    document.title = `${view === null ? "plumtree-quic" : view.name}: no response`;
-    byId("health").textContent = "? No response";
-    byId("health").classList.add("warning");
-    return;
+    failure = STALE.silent;
   }
   draw();
 }
 
+// Send one request at a time, so that a late response cannot replace a newer one.
 async function poll() {
-  if (!document.hidden) await refresh();
-  setTimeout(poll, POLL_INTERVAL_MS);
+  if (isPolling) return;
+  isPolling = true;
+  try {
+    if (!document.hidden) await refresh();
+  } finally {
+    isPolling = false;
+  }
 }
 
 byId("trees").addEventListener("click", (event) => {
@@ -689,6 +828,13 @@ byId("trees").addEventListener("click", (event) => {
   selectedOrigin = selectedOrigin === button.dataset.origin ? null : button.dataset.origin;
   draw();
 });
-addEventListener("resize", () => view && draw());
-document.addEventListener("visibilitychange", () => document.hidden || refresh());
-poll();
+addEventListener("resize", draw);
+
+function tick() {
+  poll();
+  drawStatus();
+}
+
+document.addEventListener("visibilitychange", tick);
+setInterval(tick, POLL_INTERVAL_MS);
+tick();
