@@ -118,7 +118,7 @@ class InstanceJobs:
         # Their refusal matters only if they have one of the jobs.
         for directory in undeclared:
             with contextlib.suppress(PlumtreeError):  # its refusal is reported instead
-                if not self._has_pending(directory, ids):
+                if not self._has_any(directory, ids):
                     del self.errors[directory]
 
     def _declares(self, directory: Path) -> bool:
@@ -127,10 +127,14 @@ class InstanceJobs:
         probe._send(directory, "cancel_pending", ())
         return not isinstance(probe.errors.get(directory), ConfigError)
 
-    def _has_pending(self, directory: Path, ids: Sequence[str] | None) -> bool:
-        jobs = _list_jobs(directory / SOCKET_NAME, "pending", self.group, None if ids else 1)
-        texts = {text for job in jobs for text in _texts(job)}
-        return bool(texts if ids is None else texts.intersection(ids))
+    def _has_any(self, directory: Path, ids: Sequence[str] | None) -> bool:
+        path = directory / SOCKET_NAME
+        if ids is None:
+            return bool(_list_jobs(path, "pending", self.group, 1))
+        jobs = (
+            job for op in ("pending", "failed") for job in _list_jobs(path, op, self.group, None)
+        )
+        return not set(ids).isdisjoint(text for job in jobs for text in _texts(job))
 
     def _send(self, directory: Path, op: str, ids: Sequence[str] | None) -> None:
         payload = b"" if ids is None else pack_ids(ids)

@@ -1,12 +1,13 @@
 """What the commands `pending` and `failed` have in common."""
 
 import base64
+import io
 import json
 import sys
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import click
 
@@ -42,7 +43,7 @@ def change_jobs(
     if is_all == bool(ids):
         raise click.UsageError("select the jobs with either --all or IDs")
     if ids == ("-",):
-        ids = tuple(line.split(maxsplit=1)[0] for line in read_lines(sys.stdin) if line.strip())
+        ids = _read_ids()
     pack_ids(ids)  # raises if an ID is malformed
     state = "pending" if op == "cancel_pending" else "failed"
     needs_list = state == "failed" and not is_all
@@ -56,10 +57,17 @@ def change_jobs(
         summary = f"{state} jobs of group {group!r} {_VERBS[op]}: {count:,}"
         click.echo(json.dumps({_VERBS[op]: count}) if as_json else summary)
         if not result.errors and (skipped_count := len(set(ids)) - count) > 0:
+            reason = "not failed" if state == "failed" else "neither pending nor failed"
             click.echo(
-                f"IDs that were skipped, because they are not {state}: {skipped_count:,}", err=True
+                f"IDs that were skipped, because they are {reason}: {skipped_count:,}", err=True
             )
     _report_problems(result)
+
+
+def _read_ids() -> list[str]:
+    """Return the first word of each line of stdin."""
+    cast(io.TextIOWrapper, sys.stdin).reconfigure(encoding="utf-8-sig", newline=None)
+    return [line.split(maxsplit=1)[0] for line in read_lines(sys.stdin) if line.strip()]
 
 
 def list_jobs(

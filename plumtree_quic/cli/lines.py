@@ -21,4 +21,4 @@ def read_lines(file: IO[str]) -> Iterator[str]:
                 )
             yield line
     except UnicodeDecodeError as error:
-        raise ConfigError(f"{name} is not {error.encoding} text; is it the right file?")
+        raise ConfigError(f"{name} is not {error.encoding} text; save it as UTF-8")

@@ -30,10 +30,11 @@ def pending(
 
     Prints the ID, topic and age of each job that waits or runs, oldest first.
 
-    --cancel needs --all or IDs, and skips the IDs that are no longer pending. With '-' as the ID,
-    the command reads the first word of each line of stdin. A job that has started is not
-    interrupted. Only the node's own user and root may use --cancel and --payloads. Only a node
-    that has declared the group with keep_for can cancel jobs.
+    --cancel needs --all or IDs. A job that is named by its ID is canceled even if it has failed
+    meanwhile, and skipped if it has finished. --all leaves the failed jobs. With '-' as the ID, the
+    command reads the first word of each line of stdin. If an ID is malformed, nothing is canceled.
+    A job that has started is not interrupted. Only the node's own user and root may use --cancel
+    and --payloads. Only a node that has declared the group with keep_for can cancel jobs.
 
     Publishers keep the jobs, so run this on each publisher's host. It covers all running instances
     that share the state directory. If the group's keepers declare publishers, run it on one keeper.

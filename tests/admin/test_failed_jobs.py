@@ -123,7 +123,7 @@ async def test_outbox_full_means_that_nothing_was_sent(pki, tmp_path, client, co
 async def test_long_lists_cross_the_sockets(pki, tmp_path, client, monkeypatch, instance):
     state_dir = tmp_path if instance is None else tmp_path / "7947"
     async with declaring(pki, state_dir, instance=instance) as node:
-        jobs = [FailedMessage(MessageId(node.id, 1, 2 * seq), "orders") for seq in range(100_000)]
+        jobs = [FailedMessage(MessageId(node.id, 1, seq), "orders") for seq in range(1, 200_000, 2)]
 
         async def failed(_group, limit):
             return jobs
@@ -199,7 +199,7 @@ async def test_command_lists_retries_and_discards(pki, tmp_path, command, monkey
         output = "failed jobs of group 'g' discarded: 1\n"
         assert await command("failed", "g", "--discard", ids[0]) == (0, output, "")
         for piped, count in (("", 0), (lines[1], 1)):
-            monkeypatch.setattr("sys.stdin", io.StringIO(piped))
+            monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(piped.encode())))
             _, output, _ = await command("failed", "g", "--discard", "--json", "-")
             assert json.loads(output) == {"discarded": count}
         assert await command("failed", "g", "--retry", "--all", "--json") == (

@@ -5,6 +5,7 @@ import base64
 import io
 import json
 import os
+from itertools import batched
 
 import pytest
 
@@ -45,6 +46,10 @@ def command(tmp_path, capsys):
 async def client(tmp_path):
     async with AsyncClient(tmp_path, timeout=WAIT_S) as client:
         yield client
+
+
+def stdin(data):
+    return io.TextIOWrapper(io.BytesIO(data), "utf-8", "surrogateescape", newline="\n")
 
 
 async def pending_ids(source):
@@ -159,14 +164,58 @@ async def test_command_cancels(pki, tmp_path, command, monkeypatch):
         assert (await command("pending", "h"))[:2] == (1, "")
         assert (await command("pending", "g", "--cancel", ids[0], "a/1"))[:2] == (2, "")
         output = "pending jobs of group 'g' canceled: 1\n"
-        note = "IDs that were skipped, because they are not pending: 1\n"
+        note = "IDs that were skipped, because they are neither pending nor failed: 1\n"
         assert await command("pending", "g", "--cancel", ids[0], "gone/1/1") == (0, output, note)
         for piped, count in (("", 0), (lines[1], 1)):
-            monkeypatch.setattr("sys.stdin", io.StringIO(piped))
+            monkeypatch.setattr("sys.stdin", stdin(piped.encode()))
             _, output, _ = await command("pending", "g", "--cancel", "--json", "-")
             assert json.loads(output) == {"canceled": count}
         assert "canceled 2" in (await command("status"))[1]
         assert (await command("pending", "g", "--cancel", "--all"))[1].endswith(": 148\n")
+
+
+async def test_command_reads_lists_as_editors_save_them(pki, tmp_path, command, monkeypatch):
+    async def cancel(data):
+        monkeypatch.setattr("sys.stdin", stdin(data))
+        return await command("pending", "g", "--cancel", "-")
+
+    async with declaring(pki, tmp_path) as node:
+        await publish(node, 7)
+        ids = await pending_ids(node)
+        for data, problem in (
+            (f"{ids[0]}\n".encode("utf-16"), "save it as UTF-8"),
+            (f"{ids[0]}\n".encode("utf-16-le"), "is not a message ID"),
+            (f"{ids[0]}\n2:{ids[1]}\n".encode(), f"'2:{ids[1]}' is not a message ID"),
+        ):
+            code, output, errors = await cancel(data)
+            assert (code, output, problem in errors) == (2, "", True)
+        assert await pending_ids(node) == ids
+        for (first, second), end in zip(
+            batched(ids[:6], 2, strict=True), ("\n", "\r\n", "\r"), strict=True
+        ):
+            text = f"{first} [orders] é{end}{end}  {second}\t{end}"
+            assert await cancel(text.encode("utf-8-sig")) == (
+                0,
+                "pending jobs of group 'g' canceled: 2\n",
+                "",
+            )
+        assert await pending_ids(node) == ids[6:]
+
+
+async def test_clients_and_command_cancel_failed_jobs_by_id(pki, tmp_path, client, command):
+    async with declaring(pki, tmp_path) as node:
+        async with broken_replica(pki, node):
+            await fail_jobs(node, 4)
+        ids = [job.id for job in await node.failed("g")]
+        assert await client.cancel_pending("g") == 0
+        with pytest.raises(ConfigError, match="is not a message ID"):
+            await client.cancel_pending("g", [ids[3], f"1:{ids[0]}"])
+        assert await client.cancel_pending("g", ids[:1]) == 1
+        with Client(tmp_path, timeout=WAIT_S) as blocking:
+            assert await asyncio.to_thread(blocking.cancel_pending, "g", ids[:2]) == 1
+        output = "pending jobs of group 'g' canceled: 1\n"
+        assert await command("pending", "g", "--cancel", ids[2]) == (0, output, "")
+        assert [job.id for job in await node.failed("g")] == ids[3:]
 
 
 async def test_command_rejects_bad_usage_before_it_looks_for_a_node(command):

@@ -467,8 +467,9 @@ def state_files():
 @pytest.mark.parametrize(
     ("stored", "publishers", "problem"),
     [
-        (("old", "/node/web"), "/node/web", "while it is declared with publishers"),
-        (("old", "/node/web"), None, "while it is declared with publishers"),
+        (("old", "/node/web", 1), "/node/web", "it has pending or failed jobs"),
+        (("old", "/node/web", 1), None, "it has pending or failed jobs"),
+        (("old", "/node/web"), "/node/web", ""),
         (("old", None, 1), "/node/web", "it has pending or failed jobs"),
         (("old", None), "/node/web", ""),
         (("old", None, 1), None, ""),
@@ -491,6 +492,7 @@ def test_changed_topics_fail_the_check_if_they_stop_the_node(capsys, stored, pub
 async def test_changed_topics_are_found_in_the_store_of_a_running_keeper():
     command = (sys.executable, "-m", "plumtree_quic", "config", "check", "--instance", "1")
     async with keeper_of("old", "/node/web") as node:
+        await node.broadcast(b"job", "old")
         await node._lifecycle.groups.discovery.keeper.save_now()
         result = await asyncio.to_thread(
             subprocess.run, [*command, *keeper_flags()], capture_output=True, text=True

@@ -52,7 +52,7 @@ def read_ledger(data):
 
 
 def read_declared(data):
-    declaration, _, sets, _ = outbox.read_declared(data)
+    declaration, _, sets, *_ = outbox.read_declared(data)
     return declaration, as_ranges(sets)
 
 

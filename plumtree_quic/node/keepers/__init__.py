@@ -23,10 +23,12 @@ A confirmed job stays on disk
   A row stays while its job is pending or failed      holdings.py         _demand
   A record is saved before its rows are deleted       keeper.py           _save
   After a crash, a row without a record is a job      intake.py           add_retained
+  Topics change only while it holds no job            declarations.py     check_change
   A corrupt job is unknown again, not closed          proto/declared.py   forget
 It is closed only for a reason
   Only the declared replicas can finish it            proto/directory.py  link
   Only keepers of one identity compare records        copies.py           builtins
+  New topics' jobs are unknown again, not closed      proto/declared.py   redeclared
   A keeper copies each job that it lacks              comparisons.py      refill
   An operator cancels only the jobs that they name    jobs.py             select
   A replica hears only of canceled or finished jobs   proto/untold.py     make_offer

@@ -1,11 +1,11 @@
-"""Cancels the pending jobs of declared groups, and waits until others know of that.
+"""Cancels the jobs of declared groups, and waits until others know of that.
 
 The other keepers read the change in this one's record. proto/keepers/untold.py tells the replicas.
 """
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 
 import attrs
 
@@ -29,7 +29,10 @@ TIMEOUT_S = 30.0
 
 @attrs.define(eq=False, repr=False)
 class Cancellation:
-    """`save` stores the ledgers, and returns once they are durable."""
+    """`save` stores the ledgers, and returns once they are durable.
+
+    `prompt` asks other keepers to read this one's record now.
+    """
 
     _local_id: NodeId
     _directory: Directory
@@ -37,6 +40,7 @@ class Cancellation:
     _jobs: Jobs
     _save: Callable[[], Awaitable[None]]
     _wake: Callable[[KeptGroup], None]
+    _prompt: Callable[[DeclaredGroup, Collection[NodeId]], Awaitable[None]]
 
     async def cancel(
         self, name: str, ids: Ids, readiness: Callable[[], Sequence[str]], scan: Callable[[], None]
@@ -50,10 +54,14 @@ class Cancellation:
             )
         if ids is not None and not ids:
             return 0
+        # A job can fail at any time until its slice is canceled.
+        among = [declared.pending, declared.failed, *(each.failed for each in declared.ledgers)]
         count = 0
-        for stream, seqs in (await self._jobs.select(name, ids, [declared.pending])).items():
+        for stream, seqs in (await self._jobs.select(name, ids, among)).items():
             for ranges in _slices(seqs):
-                count += self._cancel_slice(await self._jobs.declared(name), stream, ranges)
+                declared = await self._jobs.declared(name)
+                selected = declared.owed(stream, ranges) if ids is None else ranges
+                count += self._cancel_slice(declared, stream, selected)
                 await asyncio.sleep(0)
         version = (await self._jobs.declared(name)).version
         unaware: list[NodeId] = []
@@ -69,6 +77,7 @@ class Cancellation:
                 while unaware := self._unaware(await self._jobs.declared(name), version):
                     names = ", ".join(each.name for each in unaware)
                     problem = f"it has not been able to tell {names} yet"
+                    await self._prompt(await self._jobs.declared(name), unaware)
                     await asyncio.sleep(POLL_INTERVAL_S)
         except TimeoutError:
             raise NotCovered(
@@ -83,7 +92,7 @@ class Cancellation:
             return 0
         for ids in self._jobs.id_lines(stream, canceled):
             logger.warning(
-                "%d pending jobs of group %r were canceled: %s",
+                "%d jobs of group %r were canceled: %s",
                 *(len(ids), declared.name, " ".join(ids)),
                 extra={"event": "group.canceled"},
             )
@@ -99,20 +108,23 @@ class Cancellation:
     def _unaware(self, declared: DeclaredGroup, version: int) -> list[NodeId]:
         """Return who has yet to hear of canceled jobs. One replica tells all the others."""
         directory = self._directory
-        if not declared.untold:
-            return []
-        if ungreeted := directory.ungreeted(declared):
-            return ungreeted
-        if served := [each for each in directory.serving(declared) if each.replicas]:
-            untold = (each for each in served if each.ledger.untold)
-            return sorted(at.node_id for each in untold for at in each.replicas.values())
+        served = [each for each in directory.serving(declared) if each.replicas]
+        if declared.untold:
+            if ungreeted := directory.ungreeted(declared):
+                return ungreeted
+            if untold := [each for each in served if each.ledger.untold]:
+                return sorted(at.node_id for each in untold for at in each.replicas.values())
         if not declared.has_publishers:
             return []
-        # A keeper that has just started is not known yet.
+        # A running keeper may list the jobs as failed, and could retry them. An absent one can only
+        # offer them again, which is harmless once the replicas know.
+        peers = declared.peers
         live = directory.keepers_with_publishers.get(declared.name, ())
         keepers = {each for each in live if each.identity == self._local_id.identity}
-        others = (declared.peers.known | keepers) - {self._local_id}
-        return sorted(each for each in others if declared.peers.unread_from.get(each, 0) <= version)
+        if declared.untold and not served:
+            keepers |= peers.known
+        keepers -= {self._local_id, *peers.with_other_topics()}
+        return sorted(each for each in keepers if peers.unread_from.get(each, 0) <= version)
 
 
 def _slices(seqs: Intervals) -> Iterator[list[Range]]:

@@ -1,7 +1,6 @@
 """Selects, lists and reads the pending and failed jobs that a node keeps."""
 
 import asyncio
-import re
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
 from itertools import islice
@@ -13,7 +12,7 @@ from plumtree_quic import wire
 from plumtree_quic.api.failed import JobInfo
 from plumtree_quic.api.message import Message
 from plumtree_quic.errors import ConfigError, MessageTooLarge, NotAllowed, WireError, quote
-from plumtree_quic.ids import MessageId, member_key, unique_text
+from plumtree_quic.ids import MessageId, member_key, split_message_id
 from plumtree_quic.messages.builtin_names import subject_of
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Range
@@ -37,7 +36,6 @@ SLICE_IDS = 200
 # Leaves room for the rest of the line, which `JsonLines` truncates at 1,000 characters.
 LOGGED_ID_CHARACTERS = 600
 POLL_INTERVAL_S = 0.05
-_ID = re.compile(r"(.+/[0-9]+)/([0-9]{1,20})")
 
 Ids = Collection[MessageId | str] | None
 _Info = TypeVar("_Info", bound=JobInfo)
@@ -96,8 +94,7 @@ class Jobs:
         streams = self._by_prefix((await self.group(name)).streams().union(*among))
         selected: SeqSets[Process] = SeqSets()
         for count, job_id in enumerate(ids, 1):
-            match = _ID.fullmatch(unique_text(job_id))
-            prefix, seq = (match[1], int(match[2])) if match else ("", 0)
+            prefix, seq = split_message_id(job_id)
             span = [(seq, seq)]
             candidates = streams.get(prefix, [])
             found = [at for at in candidates if any(each.inside(at, span) for each in among)]
@@ -114,11 +111,6 @@ class Jobs:
                 raise ConfigError(
                     f"{str(job_id)[:300]!r} is not a failed job of group {name!r} on this node; "
                     "nothing was changed"
-                )
-            elif not match:
-                raise ConfigError(
-                    f"{quote(job_id)} is not a message ID, such as web/1767225600000/42; nothing "
-                    "was changed"
                 )
             if not count % SLICE_IDS:
                 await asyncio.sleep(0)

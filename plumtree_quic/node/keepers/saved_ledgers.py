@@ -75,11 +75,11 @@ class SavedLedgers:
             if _WITH_PUBLISHERS + name in values:
                 self._names_with_publishers.add(name)
             try:
-                declaration, earlier_topics, sets, other_keepers = read_declared(values[key])
+                declaration, earlier, sets, other_keepers, is_unused = read_declared(values[key])
             except WireError:
                 self.corrupt_names.add(name)
                 continue
-            group = DeclaredGroup(declaration, earlier_topics)
+            group = DeclaredGroup(declaration, earlier, is_unused=is_unused)
             for target, whole in zip(group.saved_sets, sets, strict=False):
                 target.update(whole)
             group.peers.known = other_keepers
@@ -156,7 +156,11 @@ class SavedLedgers:
             if group.is_changed:
                 group.is_changed = group.has_unsaved_failures = False
                 data = pack_declared(
-                    group.declaration, group.earlier_topics, group.saved_sets, group.peers.known
+                    group.declaration,
+                    group.earlier_topics,
+                    group.saved_sets,
+                    group.peers.known,
+                    group.is_unused,
                 )
                 self.written_bytes += len(data)
                 ticket = store.put_outbox_value(_DECLARED + name, data)

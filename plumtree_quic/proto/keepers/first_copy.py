@@ -40,20 +40,31 @@ class FirstCopy:
             self._wanted.merge((stream, seqs.ranges()) for stream, seqs in lacking.items())
 
     def update(
-        self, keepers: Collection[NodeId], seen: SeqSets[Process], now: float, *, is_loaded: bool
+        self,
+        keepers: Collection[NodeId],
+        seen: SeqSets[Process],
+        now: float,
+        *,
+        is_loaded: bool,
+        is_cut_off: bool,
     ) -> int:
         """Return the number of jobs that it has just stopped waiting for.
 
         `keepers` are the other live ones, `seen` has the known jobs, and copying starts only once
-        the group `is_loaded`.
+        the group `is_loaded`. A keeper `is_cut_off` if it cannot tell whether there are others.
         """
         count = sum(size_of(self._wanted.outside(stream, [seen])) for stream in self._wanted)
         if count != self._lacking_count or not is_loaded:
             self._lacking_count = count
             self._progress_at = now
         self.uncompared = sorted(set(keepers) - self._compared)
-        # This has no time limit, because a keeper that does not answer may have the only copies.
-        if self.uncompared:
+        # These have no time limit, because a keeper that does not answer may have the only copies.
+        if is_cut_off:
+            self.unready_reason = (
+                "may have jobs on other keepers, but this one has not reached any member; check "
+                "its seeds, or start another node"
+            )
+        elif self.uncompared:
             names = ", ".join(each.name for each in self.uncompared)
             self.unready_reason = f"has yet to be compared with {names}"
         elif count and now < self._progress_at + STALLED_S:

@@ -29,6 +29,10 @@ MISSING_S = 300.0
 SETTLE_S = 2.0
 # A keeper that was frozen for longer compares again before it offers jobs.
 MAX_STALE_S = 60.0
+# Another peer takes over a stream once a fetch has lasted this long, and this many times as long as
+# its own last one. The factor keeps equally slow peers from fetching everything twice.
+SLOW_FETCH_S = 0.5
+SLOW_FETCH_FACTOR = 4
 # A stream's rows extend to this, so that they also show what a keeper has lost at its end.
 LAST_SEQ = (1 << 62) - 2  # the next one must fit in a call
 
@@ -71,6 +75,10 @@ class Peer:
         retry_streams: the streams in `lacking` that can have retries.
         overdue: the jobs that were lacking after two comparisons in a row. None before that.
         tried: the jobs that were requested, so that they do not hold up the others if they fail.
+        is_prompting: whether it waits for this keeper to read its record.
+        fetch_s: how long the last fetch took to succeed or fail.
+        fetching_since: when the current fetch began, if there is one.
+        fetch_failed_at: when a fetch last failed.
     """
 
     node_id: NodeId
@@ -81,6 +89,10 @@ class Peer:
     retry_streams: set[Process] = attrs.field(factory=set)
     overdue: SeqSets[Process] | None = None
     tried: SeqSets[Process] = attrs.field(factory=SeqSets)
+    is_prompting: bool = False
+    fetch_s: float = 0.0
+    fetching_since: float = inf
+    fetch_failed_at: float = -inf
     _retried: SeqSets[Process] = attrs.field(factory=SeqSets)
     _lacked: SeqSets[Process] | None = None
 
@@ -89,6 +101,11 @@ class Peer:
         self.since = 0
         for each in (self.lacking, self.retry_streams, self.tried, self._retried):
             each.clear()
+
+    def is_much_slower(self, other: "Peer", now: float) -> bool:
+        """Whether another peer should take over the stream that is being fetched from this one."""
+        fetch_s = max(self.fetch_s, now - self.fetching_since)
+        return fetch_s > max(SLOW_FETCH_S, SLOW_FETCH_FACTOR * other.fetch_s)
 
     def merge(self, declared: "DeclaredGroup", row: RecordRow) -> None:
         """Take the later state of each message in a row."""
@@ -119,6 +136,9 @@ class Peer:
         self.page = page
         self.since = first_version + 1 if page.has_same_topics else 0
         self.close_retried(declared)
+
+    def update_overdue(self, declared: "DeclaredGroup") -> None:
+        """Note what is lacking after a periodic comparison."""
         lacking: SeqSets[Process] = SeqSets()
         for stream, seqs in list(self.lacking.items()):
             self.lacking.remove(stream, declared.seen.inside(stream, [(1, seqs.highest)]))
@@ -142,6 +162,7 @@ class Peers:
         missing: the known ones that have not had the jobs for MISSING_S.
         uncopied_count: how many of their jobs are overdue here.
         unread_from: the first version of this keeper's record that each has yet to read.
+        sources: the peer from which each stream is being fetched.
     """
 
     known: set[NodeId] = attrs.field(factory=set)
@@ -149,6 +170,7 @@ class Peers:
     missing: list[NodeId] = attrs.field(factory=list)
     uncopied_count: int = 0
     unread_from: dict[NodeId, int] = attrs.field(factory=dict)
+    sources: dict[Process, Peer] = attrs.field(factory=dict)
     first_copy: FirstCopy = attrs.field(factory=FirstCopy)
     _behind_since: dict[NodeId, float] = attrs.field(factory=dict)
     _compared_from: float = -inf
@@ -162,6 +184,16 @@ class Peers:
         """Whether this keeper has another's jobs."""
         peers = (each for each in self.live.values() if each.node_id == member)
         return any(each.overdue is not None and not each.overdue for each in peers)
+
+    def claim(self, stream: Process, peer: Peer, now: float) -> None:
+        """Make a peer the source of a stream, unless it has a good one."""
+        if stream not in self.sources or self.sources[stream].is_much_slower(peer, now):
+            self.sources[stream] = peer
+
+    def release(self, stream: Process, peer: Peer) -> None:
+        """Note that a stream is no longer being fetched from a peer."""
+        if self.sources.get(stream) is peer:
+            del self.sources[stream]
 
     def with_other_topics(self) -> list[NodeId]:
         """Return the keepers that declare the group with other topics."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import time
 
 import attrs
 import pytest
@@ -94,7 +95,7 @@ async def test_jobs_are_listed_and_read_with_their_contents():
 
 
 @virtual
-async def test_failed_jobs_can_be_read_but_not_canceled():
+async def test_failed_jobs_can_be_read_and_survive_canceling_all():
     async with cluster(0) as net:
         vault = await Vault(net).open_all("a")
         keeper = vault.keepers["a"]
@@ -103,7 +104,6 @@ async def test_failed_jobs_can_be_read_but_not_canceled():
         receipt = await vault.confirm(1, copies=1)
         await asyncio.sleep(3)
         assert await keeper.pending("g") == []
-        assert await keeper.cancel_pending("g", [receipt.id]) == 0
         assert await keeper.cancel_pending("g") == 0
         assert [job.payload for job in await keeper.read_jobs("g", [receipt.id])] == [b"0"]
 
@@ -114,10 +114,18 @@ async def test_bad_arguments_change_nothing():
         shop = await declaring(net)
         web = shop.web
         good = (await shop.publish(1)).id
-        for bad in ("", "42", "web/42", "web/1/x", "web/1/-1", f"{good} ", 7, None):
-            for method in (web.read_jobs, web.cancel_pending):
-                with pytest.raises(ConfigError):
-                    await method("g", [good, bad])
+        stream = str(good).rpartition("/")[0]
+        for bad in (
+            *("", "42", "web/42", "web/1/x", "web/1/-1", 7, None),
+            *(f"{each}{good}" for each in ("12:", "jobs.txt:", " ", '"', "\ufeff", "/node/")),
+            *(f"{good}{each}" for each in (" ", "\r", "\n", ",")),
+            *(f"{stream}/0", f"{stream}/{1 << 64}", f"web/0{good.epoch}/1", "web#A/1/1"),
+        ):
+            for method in (web.read_jobs, web.cancel_pending, web.retry_failed, web.discard_failed):
+                with pytest.raises(ConfigError, match=r"message ID"):
+                    await method("g", [bad, good])
+            with pytest.raises(ConfigError):
+                await web.cancel_pending("g", [good, bad])
         for call in (
             web.pending("h"),
             web.pending("g", limit=-1),
@@ -478,6 +486,92 @@ async def test_hung_disk_and_shutdown_end_the_wait():
         with pytest.raises(NodeClosed):
             await call
         assert await (await vault.keeper("a")).pending("g") == []
+
+
+# --- jobs that have failed meanwhile --------------------------------------------------------------
+
+
+async def fail(_worker, _message):
+    raise GiveUp
+
+
+@virtual
+async def test_publisher_cancels_failed_jobs_by_id(caplog):
+    async with cluster(0) as net:
+        shop = await declaring(net)
+        await burst(shop, 3)
+        ids = await ids_of(shop.web)
+        shop.before_call = fail
+        await shop.add(1)
+        await asyncio.sleep(5)
+        assert await shop.web.cancel_pending("g", ids[:2]) == 2
+        assert kept(shop.web).canceled == 2
+        assert logged(caplog, "group.canceled")[0].endswith(f"{ids[0]} {ids[1]}")
+        shop.before_call = None
+        assert await shop.web.retry_failed("g") == 1
+        await asyncio.sleep(5)
+        assert_only_these_are_missing(shop, [0, 1])
+
+
+@pytest.mark.parametrize("delay_s", [0, 0.2, 10])
+@virtual
+async def test_no_keeper_can_retry_a_job_once_it_is_canceled(delay_s):
+    async with cluster(0) as net:
+        vault = await Vault(net).open_all()
+        gate = asyncio.Event()
+
+        async def fail_later(_worker, _message):
+            await gate.wait()
+            raise GiveUp
+
+        vault.before_call = fail_later
+        await vault.add(2)
+        await vault.confirm(8, copies=3)
+        ids = await ids_of(vault.keepers["a"])
+        gate.set()
+        await asyncio.sleep(delay_s)
+        started_at = time.monotonic()
+        assert await vault.keepers["a"].cancel_pending("g", ids[1:]) == 7
+        assert time.monotonic() < started_at + 1, "it does not wait for a periodic comparison"
+        vault.kill("a")
+        for _ in range(2):
+            for node in vault.keepers.values():
+                assert {job.id for job in await node.failed("g")} <= {ids[0]}
+            await asyncio.sleep(10)
+        vault.before_call = None
+        assert await vault.keepers["b"].retry_failed("g") == 1
+        await asyncio.sleep(10)
+        assert_only_these_are_missing(vault, range(1, 8))
+        assert await vault.web.failed("g") == []
+
+
+@virtual
+async def test_retry_skips_the_jobs_that_are_canceled_while_it_runs(monkeypatch):
+    monkeypatch.setattr(jobs_module, "BATCH_MESSAGES", 1)
+    async with cluster(0) as net:
+        shop = await declaring(net)
+        shop.before_call = fail
+        await shop.add(1)
+        await shop.publish(20)
+        await asyncio.sleep(5)
+        ids = [job.id for job in await shop.web.failed("g")]
+        shop.before_call = None
+        counts = await asyncio.gather(
+            shop.web.retry_failed("g"), shop.web.cancel_pending("g", ids[10:])
+        )
+        assert counts == [10, 10]
+        await asyncio.sleep(5)
+        assert_only_these_are_missing(shop, range(10, 20))
+
+
+@virtual
+async def test_keeper_with_other_topics_is_not_awaited():
+    async with cluster(0) as net:
+        vault = await Vault(net).open_all("a")
+        await vault.keeper("b", topics="order")
+        await vault.confirm(1, copies=1)
+        await asyncio.sleep(10)
+        assert await vault.keepers["a"].cancel_pending("g") == 1
 
 
 # --- adoption -------------------------------------------------------------------------------------

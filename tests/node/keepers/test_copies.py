@@ -597,13 +597,9 @@ async def test_unchanged_records_are_not_sent_again(monkeypatch):
 
 
 @virtual
-async def test_topics_cannot_change_and_differences_degrade_health():
+async def test_different_topics_degrade_health():
     async with cluster(0) as net:
         vault = await Vault(net).open_all("ab")
-        for change in ({"topics": ["orders", "refunds"]}, {"topics": "x", "publishers": None}):
-            with pytest.raises(ConfigError, match="use a new group name"):
-                await vault.keeper("a", **change)
-        await vault.keeper("a")
         await vault.keeper("c", topics=["orders", "refunds"])
         await asyncio.sleep(15)
         assert "other topics on keeper keeper#c" in problems(vault.keepers["a"])

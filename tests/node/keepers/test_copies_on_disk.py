@@ -1,5 +1,6 @@
 """Confirmed copies with real certificates, state directories and SQLite files."""
 
+import asyncio
 import shutil
 import time
 from collections import Counter
@@ -8,9 +9,11 @@ import pytest
 
 from plumtree_quic import ConfigError, Node, NotAllowed
 from plumtree_quic.node.keepers import adoption
+from plumtree_quic.node.keepers.holdings import Holdings
 from tests.rigs.durable import kept, problems
 from tests.rigs.keeper_site import (
     GROUP,
+    KEEP_FOR,
     TOPIC,
     WITHOUT_PUBLISHERS,
     KeeperSite,
@@ -61,6 +64,34 @@ async def bill_all(site, keeper):
     await until(lambda: len(site.calls) == len(JOBS) and not kept(keeper).pending)
     assert site.calls == Counter(JOBS)
     assert await keeper.failed(GROUP) == []
+
+
+async def test_corrected_keeper_copies_the_jobs_that_it_saw_under_a_mistyped_topic(
+    site, monkeypatch
+):
+    keeper = await site.keeper("a")
+    mistyped = await site.keeper("b", keeper, keep_for=KEEP_FOR.replace(TOPIC, "pay.ue"))
+    web = await site.web(keeper, mistyped)
+    await publish(web, JOBS, copies=1)
+    await until(lambda: mistyped._keeper(GROUP).directory.declared[GROUP].seen)
+    await web.shutdown()
+    await mistyped.shutdown()
+    with monkeypatch.context() as patch:
+        patch.setattr(Holdings, "load", lambda _: asyncio.Event().wait())
+        interrupted = await site.keeper("b")
+        await interrupted._keeper(GROUP).save_now()
+        shutil.copytree(
+            site.disk("b"), site.disk("crashed"), ignore=shutil.ignore_patterns("*.sock")
+        )
+        await interrupted.shutdown()
+    site.delete_disk("b")
+    site.disk("crashed").rename(site.disk("b"))
+    corrected = await site.keeper("b", keeper)
+    await until(lambda: kept(corrected).pending == len(JOBS) and not corrected.readiness())
+    assert kept(keeper).pending == len(JOBS)
+    await keeper.shutdown()
+    await corrected.shutdown()
+    await bill_all(site, await site.keeper("b"))
 
 
 async def wait_for_copy(replacement, keeper):

@@ -1,10 +1,13 @@
 """After each start, a keeper is unready until it has the other keepers' jobs."""
 
 import asyncio
+import random
 
 import pytest
 
 from plumtree_quic.admin import reports
+from plumtree_quic.node.keepers.holdings import Holdings
+from plumtree_quic.observe.readiness import STARTUP_UNREADY_S
 from plumtree_quic.testing import cluster
 from tests.rigs.copies import KEEPER, Disk, Vault
 from tests.rigs.durable import kept, logged, problems
@@ -30,6 +33,21 @@ async def seconds_until_ready(node):
             return tenths / 10
         await asyncio.sleep(0.1)
     pytest.fail(str(node.readiness()))
+
+
+class SlowDisk(Disk):
+    """Each read takes `read_s`."""
+
+    read_s = 0
+
+    def _later(self, read, *arguments):
+        asyncio.get_running_loop().call_later(self.read_s, read, *arguments)
+
+    def read(self, *arguments):
+        self._later(super().read, *arguments)
+
+    def read_outbox(self, *arguments):
+        self._later(super().read_outbox, *arguments)
 
 
 def stalled_disk():
@@ -113,6 +131,63 @@ async def test_ready_keeper_stays_ready_when_it_falls_behind_or_meets_another():
             await vault.confirm(1)
             await asyncio.sleep(1)
             assert keeper.readiness() == ()
+
+
+@pytest.mark.parametrize("read_s", [(0, 0), (0.6, 0.6), (999, 0), (0, 999), (2, 0)], ids=str)
+@virtual
+async def test_each_job_is_fetched_once_and_a_slow_disk_delays_nothing(monkeypatch, read_s):
+    fetched = []
+    add_fetched = Holdings.add_fetched
+
+    def count(self, declared, page, **options):
+        fetched.extend(page)
+        return add_fetched(self, declared, page, **options)
+
+    async with cluster(0) as net:
+        vault = Vault(net)
+        for name in "ab":
+            await vault.keeper(name, SlowDisk())
+        rng = random.Random(0)
+        for number in range(3):
+            web = await vault.open(f"web#{number}", store=None)
+            for _ in range(6):  # each is a page of its own
+                receipt = await web.broadcast(rng.randbytes(31_000), "orders")
+                await receipt.kept_by(KEEPER, group="g", copies=2)
+            net.crash(web)
+        await asyncio.sleep(10)
+        vault.disks["a"].read_s, vault.disks["b"].read_s = read_s
+        monkeypatch.setattr(Holdings, "add_fetched", count)
+        keeper = await vault.keeper("c")
+        assert await seconds_until_ready(keeper) < (30 if all(read_s) else 3.5)
+        assert kept(keeper).pending == 18
+        await asyncio.sleep(10)
+        assert 18 <= len(fetched) <= 20
+
+
+@virtual
+async def test_new_volume_is_unready_until_it_reaches_a_member():
+    async with cluster(0) as net:
+        vault = await Vault(net).open_all("ab")
+        await vault.confirm(COUNT)
+        await vault.keepers["b"].leave()
+        with net.partition("keeper#b"):
+            for disk in (Disk(), None):  # a restart changes nothing
+                keeper = await vault.keeper("b", disk)
+                await asyncio.sleep(STARTUP_UNREADY_S + 10)
+                assert "has not reached any member; check its seeds" in keeper.readiness()[0]
+        await seconds_until_ready(keeper)
+        assert kept(keeper).pending == COUNT
+
+
+@virtual
+async def test_first_or_last_keeper_is_ready_alone():
+    async with cluster(0) as net:
+        vault = Vault(net)
+        assert await seconds_until_ready(await vault.keeper("a")) < 2
+        await vault.keeper("b")
+        await asyncio.sleep(15)
+        net.partition("keeper#b")
+        await seconds_until_ready(await vault.keeper("a"))
 
 
 @virtual
