@@ -704,7 +704,8 @@ async def test_topics_change_with_new_publishers_only_if_no_job_is_left(state, i
             await vault.publish(1, node=keeper, interval_s=5)
             await vault.keepers.pop("a").shutdown()
         node = vault.node("keeper#a", store=vault.disks["a"])
-        refusal = pytest.raises(ConfigError, match="it has pending or failed jobs")
+        reason = "may have jobs" if state == "unrecorded" else "has pending or failed jobs"
+        refusal = pytest.raises(ConfigError, match=reason)
         with contextlib.nullcontext() if state == "finished" else refusal:
             if is_running:
                 await node.start()
