@@ -305,6 +305,20 @@ async def test_group_that_is_only_advertised_gains_no_reader(open_queue):
         assert await is_refused(audit, web, keys_of(web))
 
 
+@virtual
+async def test_topic_that_is_not_declared_gains_no_reader(open_queue):
+    async with open_queue("web", "billing-1") as queue:
+        queue.is_declining = True
+        web = await queue.keeper("web", publishers=None, billing="billing-*")
+        await queue.worker("billing-1", keepers=None, topics="pay.*")
+        await web.broadcast_many([b"0", b"1"], "pay.us")
+        await asyncio.sleep(SETTLE_S)
+        queue.allow("web", "billing-*")
+        added = await queue.start("billing-2")
+        await queue.retry(web)
+        assert await is_refused(added, web, keys_of(web))
+
+
 @pytest.mark.threat("policy")
 @pytest.mark.parametrize("may_read_source", [False, True])
 @virtual
