@@ -7,6 +7,7 @@ import time
 import pytest
 
 from plumtree_quic.admin.control_client import send_request, socket_path
+from plumtree_quic.cli import main
 from tests.rigs.http import parse, send
 from tests.rigs.pods import NETWORK, Cluster, all_joined
 from tests.rigs.waiting import WAIT_S, until
@@ -85,6 +86,7 @@ async def test_accepted_charge_survives_the_web_pod_and_the_volumes_that_confirm
         publish_dns(cluster, [first, second])
         assert await charge_until_sent(web, "order-1") == ACCEPTED
         assert billing_at(first) == billing_at(second) == [(0, 1)]
+        assert main.run(["status", "--state-dir", str(web.state_dir)]) == 0
 
         web.kill()
         first.kill()
@@ -99,6 +101,7 @@ async def test_accepted_charge_survives_the_web_pod_and_the_volumes_that_confirm
         await until(lambda: worker.has_logged("billed order-1"))
         await until(lambda: billing_at(first) == [(1, 0)])
         assert not worker.has_logged("billed refused")
+        assert main.run(["members", "--state-dir", str(worker.state_dir)]) == 0
         assert await worker.terminate() == 0
 
 

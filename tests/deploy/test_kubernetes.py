@@ -152,6 +152,17 @@ def test_kubelet_probes_match_the_nodes_probe_endpoints(variant):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("variant", SERVICES)
+def test_every_pod_has_the_same_zone_and_can_run_status(variant):
+    """The alerts advise running `plumtree-quic status` on whichever node they name."""
+    container = node_container(objects_of(variant))
+    env = environment(container)
+    assert env["PLUMTREE_ZONE"] == "main"
+    assert env["PLUMTREE_STATE_DIR"] == "/state/plumtree"
+    (mount,) = [each for each in container["volumeMounts"] if each["mountPath"] == "/state"]
+    assert not mount.get("readOnly")
+
+
 def test_every_workload_is_checked():
     directories = {each.parent for each in DIRECTORY.rglob("kustomization.yaml")}
     bases = ("base", "common", "keepers/base")
@@ -444,13 +455,14 @@ def test_shared_certificate_uses_instances_and_can_be_renewed():
 # --- jobs on the publishers' disks --------------------------------------------------------------
 
 
-def test_workers_have_no_state_and_share_the_publishers_settings():
+def test_workers_have_no_store_and_share_the_publishers_settings():
     publishers, workers = objects_of("workers"), objects_of(BILLING)
-    assert [set(each) - {"name"} for each in pod(workers)["volumes"]] == [{"configMap"}, {"csi"}]
+    kinds = [set(each) - {"name"} for each in pod(workers)["volumes"]]
+    assert kinds == [{"emptyDir"}, {"configMap"}, {"csi"}]
     of_publishers, of_workers = (
         environment(node_container(each)) for each in (publishers, workers)
     )
-    assert Settings.read(of_workers).node.state_dir is None
+    assert not Settings.read(of_workers).config.storage.enabled
     assert of_workers.pop("PLUMTREE_INSTANCE") == "auto"
     # Workers must be able to join when only the keepers are left.
     assert of_workers.pop("PLUMTREE_SEEDS") == of_publishers["PLUMTREE_SEEDS"] + ",keeper:7946"
@@ -619,7 +631,7 @@ def confirmed_workloads(selector):
 def test_confirmed_variant_changes_only_the_keepers_update_strategy():
     expected = workload(objects_of("keepers/cert-manager"))["spec"]
     assert "updateStrategy" not in expected
-    expected["updateStrategy"] = {"type": "OnDelete"}
+    expected["updateStrategy"] = {"type": "OnDelete", "rollingUpdate": None}
     assert confirmed("StatefulSet") == {"keeper": expected}
 
 
@@ -656,12 +668,12 @@ def test_api_has_a_service_and_is_the_only_port_that_the_network_policies_block(
 
 
 @pytest.mark.parametrize("variant", CONFIRMED_DEPLOYMENTS)
-def test_confirmed_deployments_have_no_state_and_time_to_shut_down(variant):
+def test_confirmed_deployments_have_no_store_and_time_to_shut_down(variant):
     objects = objects_of(variant)
     container = node_container(objects)
     env = environment(container)
     settings = Settings.read(env)
-    assert settings.node.state_dir is None
+    assert not settings.config.storage.enabled
     assert env["PLUMTREE_SEEDS"] == "keeper:7946"
     assert env["PLUMTREE_INSTANCE"] == "auto"
     needed_s = settings.config.shutdown_timeout

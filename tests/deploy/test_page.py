@@ -35,3 +35,10 @@ def test_referenced_files_and_commands_exist():
     for each in files | relative:
         assert any((ROOT / base / each).exists() for base in bases), each
     assert set(re.findall(r"(?<!-g )plumtree-quic ([a-z][a-z-]+)", TEXT)) <= set(COMMANDS)
+
+
+def test_volume_is_not_deleted_until_the_keeper_is_off_a_dead_machine():
+    """test_procedures.py runs these commands."""
+    (script,) = [text for _, _, text in BLOCKS if "persistentvolumeclaim" in text]
+    assert script.index("set -e") < script.index('wait "node/') < script.index("kubectl delete")
+    assert "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute" in TEXT

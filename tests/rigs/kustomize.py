@@ -4,6 +4,8 @@ It shows tests what `kubectl apply -k` would send, without needing kubectl. Any 
 kustomization is an error. Generated ConfigMaps get no hash suffix.
 """
 
+from functools import reduce
+from operator import getitem
 from pathlib import Path
 
 import yaml
@@ -42,6 +44,9 @@ def build(directory):
         )
     for patch in kustomization.get("patches", []):
         for change in documents(directory / patch["path"]):
+            if "target" in patch:
+                apply_json_patch(objects, patch["target"], change)
+                continue
             (target,) = [each for each in objects if identity(each) == identity(change)]
             if change.get("$patch") == "delete":
                 objects.remove(target)
@@ -52,6 +57,16 @@ def build(directory):
 
 def identity(manifest):
     return manifest["apiVersion"], manifest["kind"], manifest["metadata"]["name"]
+
+
+def apply_json_patch(objects, selector, operations):
+    """Apply the `add` operations of a JSON patch, which keeps nulls."""
+    key = (selector["kind"], selector["name"])
+    (target,) = [each for each in objects if identity(each)[1:] == key]
+    for operation in operations:
+        assert operation["op"] == "add"
+        _, *parents, name = operation["path"].split("/")
+        reduce(getitem, parents, target)[name] = operation["value"]
 
 
 def merge(target, change):
@@ -68,5 +83,7 @@ def merge(target, change):
                     target[key].append(entry)
         elif isinstance(value, dict) and isinstance(target.get(key), dict):
             merge(target[key], value)
+        elif value is None:
+            target.pop(key, None)
         else:
             target[key] = value

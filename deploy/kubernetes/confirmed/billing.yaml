@@ -60,12 +60,17 @@ spec:
               value: keeper:7946
             - name: PLUMTREE_PRESET
               value: lan
+            # With one zone on all nodes, a slow member does not throttle the publishers.
+            - name: PLUMTREE_ZONE
+              value: main
             - name: PLUMTREE_CERT
               value: /identity/tls.crt
             - name: PLUMTREE_KEY
               value: /identity/tls.key
             - name: PLUMTREE_CA
               value: /identity/ca.crt
+            - name: PLUMTREE_STATE_DIR
+              value: /state/plumtree
             - name: PLUMTREE_HTTP_PROBES
               value: :9464
             # Well above the subscriber's timeout (15 s), so that running calls can finish.
@@ -100,7 +105,12 @@ spec:
           volumeMounts:
             - {name: identity, mountPath: /identity, readOnly: true}
             - {name: code, mountPath: /code, readOnly: true}
+            - {name: state, mountPath: /state}
       volumes:
+        # Holds no jobs, only the socket for commands such as `plumtree-quic status`.
+        - name: state
+          emptyDir:
+            sizeLimit: 16Mi
         - name: code
           configMap:
             name: billing

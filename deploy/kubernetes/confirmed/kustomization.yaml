@@ -11,9 +11,10 @@ resources:
   - service.yaml
   - disruption.yaml
 patches:
-  - path: keepers.yaml
   - path: remove-statefulset.yaml
   - path: remove-budget.yaml
+  - path: keepers.yaml
+    target: {kind: StatefulSet, name: keeper}
 configMapGenerator:
   - name: web
     files: [web.py]

@@ -44,12 +44,17 @@ spec:
               value: plumtree-0.plumtree:7946,plumtree-1.plumtree:7946,plumtree-2.plumtree:7946,keeper:7946
             - name: PLUMTREE_PRESET
               value: lan
+            # With one zone on all nodes, a slow member does not throttle the publishers.
+            - name: PLUMTREE_ZONE
+              value: main
             - name: PLUMTREE_CERT
               value: /identity/tls.crt
             - name: PLUMTREE_KEY
               value: /identity/tls.key
             - name: PLUMTREE_CA
               value: /identity/ca.crt
+            - name: PLUMTREE_STATE_DIR
+              value: /state/plumtree
             - name: PLUMTREE_HTTP_PROBES
               value: :9464
           ports:
@@ -81,7 +86,12 @@ spec:
           volumeMounts:
             - {name: identity, mountPath: /identity, readOnly: true}
             - {name: code, mountPath: /code, readOnly: true}
+            - {name: state, mountPath: /state}
       volumes:
+        # Holds no jobs, only the socket for commands such as `plumtree-quic status`.
+        - name: state
+          emptyDir:
+            sizeLimit: 16Mi
         - name: code
           configMap:
             name: billing

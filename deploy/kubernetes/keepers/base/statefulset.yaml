@@ -82,6 +82,9 @@ spec:
               value: plumtree:7946,keeper:7946
             - name: PLUMTREE_PRESET
               value: lan
+            # With one zone on all nodes, a slow member does not throttle the publishers.
+            - name: PLUMTREE_ZONE
+              value: main
             - name: PLUMTREE_CERT
               value: /identity/tls.crt
             - name: PLUMTREE_KEY
