@@ -199,7 +199,9 @@ groups:
       - alert: PlumtreeGroupMissing
         expr: >-
           max by (job, group) (max_over_time(plumtree_group_replicas[1h]))
-          unless on (job, group) (plumtree_group_replicas or plumtree_kept_group_replicas)
+          unless on (job, group) (
+            plumtree_group_replicas or plumtree_kept_group_replicas or last_over_time(plumtree_group_retired[1h])
+          )
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -281,12 +283,9 @@ groups:
           runbook: docs/monitoring.md#plumtreejobsrefused
           summary: "{{ $labels.instance }} refused jobs for group {{ $labels.group }}"
           description: "`plumtree-quic status` and the log of that keeper give the reason."
-      # A keeper reports another after 5 minutes. The second part waits as long if none is left.
+      # A keeper reports another after 5 minutes. PlumtreeTooFewKeepers fires if none is left.
       - alert: PlumtreeKeeperMissing
-        expr: >-
-          max by (job, group) (plumtree_kept_group_missing_keepers) > 0
-          or max by (job, group) (max_over_time(plumtree_kept_group_has_publishers[1h])) == 1
-          unless on (job, group) last_over_time(plumtree_kept_group_has_publishers[5m]) == 1
+        expr: max by (job, group) (plumtree_kept_group_missing_keepers) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -559,6 +558,64 @@ groups:
           description: >-
             A node has a wrong certificate or clock, or an unauthorized peer is connecting. See
             `handshake.rejected` in the log for details.
+  # These rules have their own interval, so that the alert fires within two minutes. They use `[1s]`
+  # to read only what the current evaluation has recorded.
+  - name: plumtree-keepers
+    interval: 10s
+    rules:
+      - record: plumtree:keepers:running
+        expr: count by (job, group) (plumtree_kept_group_has_publishers == 1)
+      # When each keeper was last scraped.
+      - record: plumtree:keeper:timestamp
+        expr: timestamp(plumtree_kept_group_has_publishers) and plumtree_kept_group_has_publishers == 1
+      # Stopped keepers cannot report that they are needed, so Prometheus remembers it. The range
+      # covers an outage of Prometheus itself.
+      - record: plumtree:keepers:previous
+        expr: last_over_time(plumtree:keepers:required[1d])
+      # Groups without workers that are being retired: on the workers' identity, or on a keeper, whose
+      # process then outlives its declaration. That lasts until the last keeper has forgotten it too.
+      - record: plumtree:keepers:retiring
+        expr: >-
+          group by (job, group) (
+            plumtree_group_retired and on (job, group) last_over_time(plumtree:keepers:previous[1s])
+            or (last_over_time(plumtree:keeper:timestamp[5m]) unless plumtree_kept_group_has_publishers == 1)
+            > on (job, instance) group_left () (timestamp(plumtree_uptime_seconds) - plumtree_uptime_seconds)
+            or (plumtree_kept_group_has_publishers == 1 unless plumtree_kept_group_keepers == 1)
+            and on (job, group) last_over_time(plumtree:keepers:previous[1s]) == 0
+          )
+          unless on (job, group) plumtree_group_replicas
+      # How many keepers must run. The first line that has a value applies:
+      # - 2, if two are running.
+      # - 0, if the group is being retired.
+      # - 2, if the only running keeper expects another.
+      # - 1, after forget-keeper. A keeper on an empty volume expects no other either, so that alone
+      #   proves nothing. One of 0.9.0 does not report the command, but has had time to miss another.
+      # - The previous number, for as long as the job has a target.
+      # - 1, for a new group with one keeper.
+      - record: plumtree:keepers:required
+        expr: >-
+          2 * group by (job, group) (last_over_time(plumtree:keepers:running[1s]) >= 2)
+          or 0 * last_over_time(plumtree:keepers:retiring[1s])
+          or 2 * group by (job, group) (plumtree_kept_group_keepers >= 2 or plumtree_kept_group_missing_keepers > 0)
+          or group by (job, group) (
+            plumtree_kept_group_keepers == 1 and plumtree_kept_group_reduced == 1
+            or (plumtree_kept_group_has_publishers == 1 unless plumtree_kept_group_keepers)
+            and on (job, instance) plumtree_uptime_seconds > 420
+            and on (job, group) max_over_time(plumtree:keepers:running[7m]) == 1
+          )
+          or last_over_time(plumtree:keepers:previous[1s]) > 0 and on (job) (up or plumtree_health_status)
+          or last_over_time(plumtree:keepers:running[1s]) unless last_over_time(plumtree:keepers:previous[1s]) > 0
+      # The delay allows for the restart of one of two keepers, or of the only one.
+      - alert: PlumtreeTooFewKeepers
+        expr: >-
+          (last_over_time(plumtree:keepers:running[1s]) or 0 * last_over_time(plumtree:keepers:previous[1s]))
+          < (last_over_time(plumtree:keepers:required[1s]) or last_over_time(plumtree:keepers:previous[1s]))
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          runbook: docs/monitoring.md#plumtreetoofewkeepers
+          summary: "Group {{ $labels.group }} has too few keepers to confirm jobs (running: {{ $value }})"
+          description: "Start the missing keepers on their volumes, and check that Prometheus scrapes them."
   # These rules must see a publisher's last scrape, so keep their interval below the scrape interval.
   # A series that ends while Prometheus restarts gets no staleness marker, and its last sample stays
   # visible for 5 minutes. The rules therefore compare timestamps, and use `[1s]` to read only what
@@ -607,7 +664,7 @@ groups:
       # its outbox. One that ends otherwise has disappeared. A starting node has yet to count its jobs.
       # A keeper that declares `publishers` is also accounted for by another one that was running at
       # its last scrape, and lacks no jobs. An empty replacement does not count, so the last keeper
-      # to disappear still fires.
+      # to disappear still fires. The jobs of a retired group are no longer wanted.
       - record: plumtree:waiting_jobs:accounted
         expr: >-
           last_over_time(plumtree:waiting_jobs[1s])
@@ -616,6 +673,8 @@ groups:
             and on (job, outbox) (plumtree_outbox_info unless on (job, instance) plumtree_uptime_seconds < 5)
             unless last_over_time(plumtree:waiting_jobs:timestamp[5m])
             >= on (job, outbox) group_left max by (job, outbox) (timestamp(plumtree_outbox_info))
+            or last_over_time(plumtree:waiting_jobs:previous[1s])
+            and on (job, group) (plumtree_group_retired unless on (job, group) plumtree_group_replicas)
             or last_over_time(plumtree:waiting_jobs:previous{outbox=""}[1s])
             and on (job, instance) (plumtree_members unless on (job, instance) plumtree_uptime_seconds < 5)
             or last_over_time(plumtree:waiting_jobs:previous[1s])

@@ -488,24 +488,21 @@ tests:
       - series: 'plumtree_kept_group_has_publishers{job="c", instance="old", group="mail"}'
         values: "1 1 stale"
       - series: 'plumtree_kept_group_has_publishers{job="c", instance="new", group="mail"}'
-        values: "_x5 1x60"
+        values: "_x3 1x70"
       - series: 'plumtree_kept_group_has_publishers{job="c", instance="web", group="orders"}'
         values: "0 0 stale"
     alert_rule_test:
-      - eval_time: 6m
-        alertname: PlumtreeKeeperMissing
+      - eval_time: 2m
+        alertname: PlumtreeTooFewKeepers
         exp_alerts: []
-      - eval_time: 8m
-        alertname: PlumtreeKeeperMissing
+      - eval_time: 70m
+        alertname: PlumtreeTooFewKeepers
         exp_alerts:
-          - exp_labels: {severity: warning, job: c, group: billing}
+          - exp_labels: {severity: critical, job: c, group: billing}
             exp_annotations:
-              runbook: docs/monitoring.md#plumtreekeepermissing
-              summary: "Group billing is missing a keeper"
-              description: "Restart or replace it. `plumtree-quic status` on any other keeper names it."
-      - eval_time: 63m
-        alertname: PlumtreeKeeperMissing
-        exp_alerts: []
+              runbook: docs/monitoring.md#plumtreetoofewkeepers
+              summary: "Group billing has too few keepers to confirm jobs (running: 0)"
+              description: "Start the missing keepers on their volumes, and check that Prometheus scrapes them."
 
   - name: PlumtreeGroupMessagesExpiring fires within five minutes, but not for a new group
     interval: 1m
@@ -1608,3 +1605,47 @@ tests:
               runbook: docs/monitoring.md#plumtreepublishermissing
               summary: "unserved is gone, with unfinished jobs for group billing: 7"
               description: "Keep its volume, and start a node on its state directory with storage.enabled=true."
+
+  # tests/deploy/test_keeper_alerts.py has more cases, with the metrics of real nodes.
+  - name: one keeper of three is too few, but not two, or the only one, or one after forget-keeper
+    interval: 1m
+    input_series:
+      - series: 'plumtree_kept_group_has_publishers{job="c", instance="k1", group="billing"}'
+        values: "1x10"
+      - series: 'plumtree_kept_group_keepers{job="c", instance="k1", group="billing"}'
+        values: "3x7 1x2"
+      - series: 'plumtree_kept_group_reduced{job="c", instance="k1", group="billing"}'
+        values: "0x7 1x2"
+      - series: 'plumtree_kept_group_has_publishers{job="c", instance="k2", group="billing"}'
+        values: "1x4 stale"
+      - series: 'plumtree_kept_group_has_publishers{job="c", instance="k3", group="billing"}'
+        values: "1 stale"
+      - series: 'plumtree_kept_group_has_publishers{job="c", instance="k1", group="mail"}'
+        values: "1x10"
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: PlumtreeTooFewKeepers
+        exp_alerts: []
+      - eval_time: 6m
+        alertname: PlumtreeTooFewKeepers
+        exp_alerts:
+          - exp_labels: {severity: critical, job: c, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreetoofewkeepers
+              summary: "Group billing has too few keepers to confirm jobs (running: 1)"
+              description: "Start the missing keepers on their volumes, and check that Prometheus scrapes them."
+      - eval_time: 8m
+        alertname: PlumtreeTooFewKeepers
+        exp_alerts: []
+
+  - name: a retired group is not missing
+    interval: 1m
+    input_series:
+      - series: 'plumtree_group_replicas{job="c", instance="a", group="billing"}'
+        values: "1 stale"
+      - series: 'plumtree_group_retired{job="c", instance="b", group="billing"}'
+        values: "_ 1 stale"
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: PlumtreeGroupMissing
+        exp_alerts: []

@@ -64,6 +64,11 @@ class ApplicationStatus:
         keeper = self._lifecycle.running().groups.discovery.keeper
         return [] if keeper is None else keeper.health.last_stats
 
+    def retired_groups(self) -> list[str]:
+        """Return the groups that `forget_group` has ended in the whole cluster. Thread-safe."""
+        keeper = self._lifecycle.running().groups.discovery.keeper
+        return [] if keeper is None else keeper.health.retired_names()
+
     def confirmations(self) -> list[ConfirmationStats]:
         """Return the `kept_by` calls of the node and its clients, by group. Thread-safe."""
         monitor = self._lifecycle.running().groups.discovery.confirmation_monitor

@@ -13,6 +13,7 @@ Both callers must keep to this order:
 6. `release` finishes before the state directory is unlocked.
 """
 
+import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
@@ -134,6 +135,9 @@ class GroupService:
         keeper = self.discovery.keeper
         if keeper is not None and name not in keeper.directory.declared:
             self._declarations.pop(name, None)
+        self.discovery.scan()  # so that the next scrape shows the retirement
+        if self._state.scrapes is not None:
+            self._state.scrapes.on_change(time.monotonic())
         return lost_count
 
     # --- startup ----------------------------------------------------------------------------------

@@ -13,6 +13,7 @@ from plumtree_quic.admin import permissions, reports
 from plumtree_quic.admin.application import ApplicationRecorder
 from plumtree_quic.admin.control_client import send_request, socket_path
 from plumtree_quic.admin.control_server import ControlServer
+from plumtree_quic.admin.http import HttpServer
 from plumtree_quic.admin.metrics import render
 from plumtree_quic.cli import main
 from plumtree_quic.cli.status_application import application_lines
@@ -20,6 +21,7 @@ from plumtree_quic.node.application import ApplicationStatus
 from plumtree_quic.node.node import lifecycle_of
 from plumtree_quic.testing import cluster
 from tests.rigs import inside, nodes
+from tests.rigs.http import send
 from tests.rigs.other_user import GROUP
 from tests.rigs.private import virtual
 from tests.rigs.waiting import WAIT_S, until
@@ -193,6 +195,30 @@ async def test_commands_on_one_keeper(pki, tmp_path, command):
         assert "pending 0, failed 4" in (await command("status"))[1]
         lines = (await command("failed", "g"))[1].splitlines()
         assert sorted(line.partition("/")[0] for line in lines) == ["web1", "web1", "web2", "web2"]
+
+
+async def test_forget_group_returns_once_prometheus_has_seen_it(pki, tmp_path, command):
+    async with keeper_node(pki, "1") as keeper, controlled(keeper, tmp_path):
+        server = HttpServer(keeper, "127.0.0.1:0", probes_only=True)
+        await server.start()
+
+        async def scrape(headers):
+            request = f"GET /metrics HTTP/1.0\r\nHost: localhost\r\n{headers}\r\n\r\n"
+            return await send(server.address, request.encode())
+
+        prometheus = "User-Agent: Prometheus/3\r\nX-Prometheus-Scrape-Timeout-Seconds: 10"
+        try:
+            await scrape(prometheus)
+            forgetting = asyncio.create_task(command("forget-group", "g"))
+            await until(lambda: not inside.kept_group_stats(keeper))
+            await scrape("User-Agent: kube-probe/1.34")
+            assert not (await asyncio.wait([forgetting], timeout=0.3))[0]
+            async with asyncio.timeout(WAIT_S):
+                while not (await asyncio.wait([forgetting], timeout=0.1))[0]:
+                    await scrape(prometheus)
+            assert forgetting.result()[0] == 0
+        finally:
+            await server.close()
 
 
 async def test_forget_keeper_rejects_bad_input(pki, tmp_path, command):

@@ -269,7 +269,8 @@ def test_every_alert_on_the_application_has_a_promtool_test():
     tests = yaml.safe_load((DIRECTORY / "alerts_test.yaml").read_text())["tests"]
     checks = [check for test in tests for check in test["alert_rule_test"]]
     names = list(alerts())
-    on_application = {*names[: names.index("PlumtreeUnhealthy")], "PlumtreePublisherMissing"}
+    in_own_groups = {"PlumtreeTooFewKeepers", "PlumtreePublisherMissing"}
+    on_application = {*names[: names.index("PlumtreeUnhealthy")], *in_own_groups}
     assert len(on_application) > 10
     assert on_application <= {check["alertname"] for check in checks if check["exp_alerts"]}
     assert on_application <= {check["alertname"] for check in checks if not check["exp_alerts"]}

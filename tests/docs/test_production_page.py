@@ -30,7 +30,7 @@ PORTS = (
 # These checks depend on the machine and its load, and not on the recipe.
 HOST_CHECKS = {"clock", "open files", "receive buffer", "send buffer", "timeouts"}
 # Without a state, this also matches an alert that is still pending.
-TOO_FEW = 'ALERTS{alertname="TooFewKeepers"}'
+TOO_FEW = 'ALERTS{alertname="PlumtreeTooFewKeepers"}'
 SETTINGS = {"api": ["api"], "billing": ["billing"], "keeper-1": ["keeper", "keeper-1"]}
 
 
@@ -53,8 +53,10 @@ def check_against_checklist(runner, folder):
 async def check_monitoring(runner, folder):
     (job,) = yaml.safe_load((folder / "prometheus.yaml").read_text())["scrape_configs"]
     targets = [target for config in job["static_configs"] for target in config["targets"]]
-    own_rules = (folder / "billing-alerts.yaml").read_text().replace(job["job_name"], "plumtree")
-    groups = yaml.safe_load(ALERTS.read_text())["groups"] + yaml.safe_load(own_rules)["groups"]
+    # Without their own intervals, all rules are evaluated every second.
+    groups = yaml.safe_load(ALERTS.read_text())["groups"]
+    for group in groups:
+        group.pop("interval", None)
     rules = folder / "all-alerts.yaml"
     rules.write_text(yaml.safe_dump({"groups": groups}))
 
