@@ -2,10 +2,11 @@
 
 import asyncio
 import time
+from itertools import pairwise
 
 import pytest
 
-from plumtree_quic import PlumtreeConfig
+from plumtree_quic import GiveUp, PlumtreeConfig
 from plumtree_quic.node.groups import group as group_module
 from plumtree_quic.testing import cluster
 from tests.rigs.copies import Vault
@@ -155,7 +156,7 @@ async def test_replica_stops_borrowing_after_three_failures_until_a_job_succeeds
         hung = await start(net, "w#1", is_open=False)
         broken = await start(net, "w#2", work=fail)
         await publish(net[0], 60)
-        await asyncio.sleep(10.0)
+        await asyncio.sleep(4.5)
         assert broken.group.stats().borrowed == 0
         assert hung.group.backlog > 10
         broken.work = None
@@ -163,6 +164,31 @@ async def test_replica_stops_borrowing_after_three_failures_until_a_job_succeeds
         await asyncio.sleep(10.0)
         assert hung.group.backlog == 0
         hung.gate.set()
+
+
+@pytest.mark.parametrize("error", [ConnectionError, GiveUp])
+@virtual
+async def test_failing_replica_borrows_single_jobs_with_backoff_until_it_recovers(error):
+    failed_at = []
+
+    async def fail(_worker, _message):
+        failed_at.append(time.monotonic())
+        raise error
+
+    async with cluster(1) as net:
+        hung = [await start(net, f"w#{number}", is_open=False) for number in (1, 2)]
+        broken = await start(net, "w#3", work=fail, concurrency=4)
+        sent = await publish(net[0], 60)
+        await asyncio.sleep(2.0)
+        del failed_at[:-1]
+        await asyncio.sleep(210.0)
+        delays = [later - earlier for earlier, later in pairwise(failed_at)]
+        assert delays == pytest.approx([6, 11, 21, 41, 61, 61], abs=1.1)
+        broken.work = None
+        await asyncio.sleep(60.0)
+        assert started([*hung, broken]) == sent
+        for each in hung:
+            each.gate.set()
 
 
 @virtual
