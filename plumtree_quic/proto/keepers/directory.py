@@ -3,6 +3,9 @@
 Any member can advertise any group. Each identity therefore gets a ledger of its own, and shares one
 only with an identity that it admits as a replica and that admits it in turn. If the group is
 declared, both or neither must also match the declaration.
+
+A group names a keeper if any of its live replicas does, so that one misconfigured replica cannot
+cut the group off from its keepers.
 """
 
 from collections import Counter, defaultdict
@@ -84,7 +87,8 @@ class Directory:
     keepers_with_publishers: dict[str, list[NodeId]] = attrs.field(factory=dict)
     to_greet: dict[Candidate, dict[Process, NodeId]] = attrs.field(factory=dict)
     _greeted: dict[tuple[Candidate, Process], Shape] = attrs.field(factory=dict)
-    # Replicas differ during a rolling update. The newest live one speaks for its identity.
+    # Replicas differ during a rolling update. The newest live one speaks for its identity, except
+    # on the keepers.
     _shapes: dict[Candidate, Shape] = attrs.field(factory=dict)
     # The groups that were opened from `remembered` and have had no replica since, so they yield to
     # a newer notice.
@@ -111,9 +115,9 @@ class Directory:
         return [group for group in self.groups if group.ledger.declared is declared]
 
     def is_named(self, declared: DeclaredGroup) -> bool:
-        """Whether a declared group's live replicas name this node in `keepers`, if it has any."""
-        served = [each.ledger for each in self.serving(declared) if each.replicas]
-        return not served or any(each.shape.is_named for each in served)
+        """Whether a declared group names this node in `keepers`, or cannot be asked yet."""
+        served = [each for each in self.serving(declared) if each.replicas]
+        return not served or any(at.ledger.shape.is_named or at.awaits_greetings for at in served)
 
     def has_moved(self, declared: DeclaredGroup) -> bool:
         """Whether a publisher has no jobs left for a group, which named keepers now declare."""
@@ -191,12 +195,12 @@ class Directory:
             self._refresh(group, live)
         self._add_ledgers(live, now)
         self.link()
+        named = {each.ledger.handler for each in self.groups if each.ledger.shape.is_named}
         shared = Counter(handler for handler, _ in live)
         self.to_greet = {}
         for key, members in live.items():
-            shape = self._shapes.get(key)
-            # A replica must know its named keepers, and a change of `replicas` must be noticed.
-            needs_all = shared[key[0]] > 1 or (shape is not None and shape.is_named)
+            # A change of `replicas` must be noticed.
+            needs_all = shared[key[0]] > 1 or self._needs_all_names(key, was_named=key[0] in named)
             new = {at: each for at, each in members.items() if (key, at) not in self._greeted}
             if new and (key in self.unknown or needs_all) and key not in self.refused:
                 self.to_greet[key] = new
@@ -205,7 +209,10 @@ class Directory:
     def _update_group(self, group: KeptGroup, now: float) -> bool:
         """Return whether its replicas have changed."""
         ledger = group.ledger
-        has_changed = group.set_replicas(self._replicas(group), now)
+        replicas = self._replicas(group)
+        has_changed = group.set_replicas(replicas, now)
+        shapes = self._shapes_of(ledger.handler, replicas)
+        has_changed |= group.set_names({at: each.is_named for at, each in shapes.items()})
         ledger.is_replaced &= not group.replicas
         described_at = self.described_at.get((ledger.handler, ledger.identity), -inf)
         group.seen_at = max(group.seen_at, min(now, described_at - self.unix_offset_s))
@@ -224,6 +231,31 @@ class Directory:
         ledger.is_plain |= group.is_relayed and bool(group.replicas)
         return has_changed
 
+    def _needs_all_names(self, key: Candidate, *, was_named: bool) -> bool:
+        """Whether every replica must be asked which keepers it names.
+
+        A replica must know its named keepers. Other nodes spare themselves the connections, unless
+        the replicas that they know have omitted the keepers that declare the group.
+        """
+        shape = self._shapes.get(key) or self.remembered.get(key)
+        if was_named or (shape is not None and shape.is_named):
+            return True
+        name = subject_of(key[0])
+        if (declared := self._declared_for(name, key[1])) and declared.has_publishers:
+            return True
+        keepers = self.keepers_with_publishers.get(name)
+        if shape is None or not keepers:
+            return False
+        return not any(admits(shape.keepers, each.identity) for each in keepers)
+
+    def _shapes_of(self, handler: str, replicas: dict[Process, NodeId]) -> dict[Process, Shape]:
+        """Return the shapes of those of these replicas that were greeted."""
+        return {
+            process: shape
+            for process, member in replicas.items()
+            if (shape := self._greeted.get(((handler, member.identity), process)))
+        }
+
     def _update_shapes(self, live: dict[Candidate, dict[Process, NodeId]]) -> None:
         self._greeted = {
             (key, process): self._greeted[key, process]
@@ -231,7 +263,9 @@ class Directory:
             for process in sorted(members, key=lambda each: each[::-1])
             if (key, process) in self._greeted
         }
-        self._shapes = {key: shape for (key, _), shape in self._greeted.items()}
+        self._shapes = {}
+        for (key, _), shape in self._greeted.items():
+            self._shapes[key] = _with_keepers_of(shape, self._shapes.get(key, shape))
 
     def link(self) -> None:
         """Connect each ledger to its other versions, and to its declared group."""
@@ -280,8 +314,9 @@ class Directory:
         """Update a ledger's shape. If its identity is gone, one that shares it inherits it."""
         ledger = group.ledger
         key = (ledger.handler, ledger.identity)
-        if key not in live and (heirs := self._replicas(group)):
-            key = (ledger.handler, min(heirs.values()).identity)
+        replicas = self._replicas(group)
+        if key not in live and replicas:
+            key = (ledger.handler, min(replicas.values()).identity)
             for other in (each.ledger for each in self.groups):
                 if (other.handler, other.identity) == key:
                     self.groups.remove(group)
@@ -289,6 +324,12 @@ class Directory:
                     return
         newer = self.remembered.get(key) if group in self._unconfirmed else None
         shape = self._shapes.get(key) or newer or ledger.shape
+        greeted = self._shapes_of(ledger.handler, replicas)
+        for other in greeted.values():
+            shape = _with_keepers_of(shape, other)
+        is_incomplete = len(greeted) < len(replicas)
+        if is_incomplete and self._needs_all_names(key, was_named=ledger.shape.is_named):
+            shape = _with_keepers_of(shape, ledger.shape)  # until the others have answered
         age = earliest(ledger.shape.age, self.remembered.get(key, shape).age)
         if (age := earliest(age, shape.age)) != shape.age:
             shape = attrs.evolve(shape, age=age)
@@ -452,6 +493,17 @@ class Directory:
         lost_count = declared.pending.size() + declared.failed.size()
         self.lost["abandoned"] += lost_count
         return lost_count
+
+
+def _with_keepers_of(shape: Shape, other: Shape) -> Shape:
+    """Return a shape that also names the keepers of another, as far as their patterns fit."""
+    if other.is_named > shape.is_named:
+        shape = attrs.evolve(shape, is_named=True)
+    if other.keepers == shape.keepers:
+        return shape
+    keepers = tuple(sorted({*shape.keepers, *other.keepers}))
+    merged = attrs.evolve(shape, keepers=keepers, age=earliest(shape.age, other.age))
+    return merged if merged.is_within_limits else shape
 
 
 def _pass_on_results(ledger: Ledger, heir: Ledger) -> None:

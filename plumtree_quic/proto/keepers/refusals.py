@@ -52,7 +52,7 @@ class Refusals:
 
     def _refused(self, stream: Process) -> list[Range]:
         group = self._group
-        active = [process for process, each in group.replicas.items() if not each.is_leaving]
+        active = [process for process, each in group.targets.items() if not each.is_leaving]
         unheld = group.ledger.pending.outside(stream, group.held_sets())
         ranges = list(islice(unheld, MAX_RANGES)) if active else []
         for process in active:
