@@ -94,4 +94,5 @@ class HeldJobs:
         self.count -= len(parcel.entries)
         self._size -= parcel.size
         # Like a forwarded parcel, it can be older than the messages that are scheduled.
-        self._replica.receive(parcel, now, is_forwarded=True)
+        if not self._replica.defer_if_full(parcel, now):
+            self._replica.receive(parcel, now, is_forwarded=True)
