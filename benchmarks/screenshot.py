@@ -128,5 +128,7 @@ if __name__ == "__main__":
     options = parser.parse_args()
     with clean_exit():
         asyncio.run(main(options.path, options.seconds))
-    # A palette cuts the file size by more than half.
-    Image.open(options.path).convert("RGB").quantize(256).save(options.path, optimize=True)
+    # A palette cuts the file size by more than half. The default method can merge the two light
+    # backgrounds.
+    image = Image.open(options.path).convert("RGB").quantize(256, Image.Quantize.MAXCOVERAGE)
+    image.save(options.path, optimize=True)

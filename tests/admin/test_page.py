@@ -8,6 +8,7 @@ import os
 import shutil
 from pathlib import Path
 
+import attrs
 import pytest
 
 from benchmarks import screenshot
@@ -124,6 +125,13 @@ async def serving(each):
         await server.close()
 
 
+def change_view(monkeypatch, changes):
+    """Make the server replace these fields in the page's data."""
+    monkeypatch.setattr(
+        "plumtree_quic.admin.http.view", lambda *arguments: dashboard.view(*arguments) | changes
+    )
+
+
 def names_in_state(each, state):
     return {member.node_id.name for member in each.members() if member.state is state}
 
@@ -185,7 +193,7 @@ async def test_page_shows_the_cluster_and_escapes_markup(pki, tmp_path, screensh
 
             # Stale data is marked.
             await server.close()
-            await tab.wait_for("!document.querySelector('#stale').hidden")
+            await tab.wait_for("byId('stale').innerText.includes('not responding')")
             assert "not responding. The data below is stale" in await tab.value(
                 "document.querySelector('#stale').textContent"
             )
@@ -608,11 +616,34 @@ async def test_first_screen_says_that_no_seed_has_answered(pki, tmp_path, screen
                     await tab.wait_for("byId('cluster').innerText === '2 of 2 members alive'")
 
 
+async def test_names_of_members_seeds_and_groups_stay_text(pki, tmp_path, monkeypatch):
+    group = attrs.asdict(GroupStats(MARKUP, 1, 0, 0.0, 0, 0, {}))
+    member = "spiffe://test/node/<img src=x>"
+    changes = {
+        "members_failed": {"count": 1, "first": [member]},
+        "silent_seeds": {"count": 1, "first": [MARKUP]},
+        "groups": [group | {"waits_for": [member]}],
+        "kept_groups": [attrs.asdict(KeptGroupStats(MARKUP, 1, 0, 0.0, ""))],
+    }
+    change_view(monkeypatch, changes)
+    async with (
+        make_node(pki, "orders") as orders,
+        serving(orders) as url,
+        browser(tmp_path / "profile") as tab,
+    ):
+        await tab.show(url, width=360)
+        await tab.wait_for("document.querySelector('#members tr')")
+        warnings = await texts(tab, "#cluster .warning")
+        assert warnings == ["1 failed: <img src=x>", f"No seed has answered: {MARKUP}"]
+        assert await texts(tab, "#jobs bdi") == [MARKUP]
+        (facts,) = await texts(tab, "#subscribers .note")
+        assert facts.endswith("waiting for <img src=x> to stop")
+        assert (await texts(tab, "img"), tab.problems) == ([], [])
+
+
 async def test_polling_continues_after_an_error_while_drawing(pki, tmp_path, monkeypatch):
     damage = {}
-    monkeypatch.setattr(
-        "plumtree_quic.admin.http.view", lambda *arguments: dashboard.view(*arguments) | damage
-    )
+    change_view(monkeypatch, damage)
     async with make_node(pki, "orders") as orders, browser(tmp_path / "profile") as tab:
         async with serving(orders) as url:
             await tab.show(url, width=360)
@@ -634,9 +665,10 @@ async def test_stale_warning_stays_in_view_and_survives_a_redraw(pki, tmp_path, 
         async with serving(orders) as url:
             await tab.show(url)
             await tab.wait_for("document.querySelector('#members tr')")
-        await tab.wait_for("!byId('stale').hidden")
-        for width, height, _ in WINDOWS:
+        await tab.wait_for("byId('stale').innerText.includes('not responding')")
+        for width, height, dark in WINDOWS:
             await tab.resize(width, height)
+            await tab.set_theme(dark=dark)
             # Return at once, before the next failed request could restore the badge.
             badge = await tab.value("dispatchEvent(new Event('resize')), byId('health').innerText")
             assert badge == "? No response"

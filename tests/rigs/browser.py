@@ -63,9 +63,12 @@ class Tab:
     async def show(self, url, *, width=1280, height=900, dark=False):
         """Load `url` in a window of this size."""
         await self.resize(width, height)
+        await self.set_theme(dark=dark)
+        await self.call("Page.navigate", url=url)
+
+    async def set_theme(self, *, dark):
         scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
         await self.call("Emulation.setEmulatedMedia", features=[scheme])
-        await self.call("Page.navigate", url=url)
 
     async def resize(self, width, height):
         await self.call(
