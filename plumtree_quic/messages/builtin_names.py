@@ -22,7 +22,8 @@ COPIES_PREFIX = "copies:"
 # A publisher advertises this for a durable group whose jobs it cannot keep. Nobody calls it.
 UNKEPT_PREFIX = "unkept:"
 MAP_PREFIX = "map:"
-# These are served without being advertised.
+# These are served without being advertised. The versions of a durable group call the first.
+TURN_PREFIX = "turn:"
 NOTICE_HANDLER = "keeper:notice"
 INQUIRY_HANDLER = "keeper:inquiry"
 CONFIRM_HANDLER = "keeper:confirm"
@@ -74,3 +75,8 @@ def topics_digest(patterns: Iterable[str], *, has_key: bool) -> str:
 def keep_name_for(name: str) -> str:
     """Return the name that a durable replica has beside `name`. Other kinds are unchanged."""
     return KEEP_PREFIX + name.removeprefix(GROUP_PREFIX) if name.startswith(GROUP_PREFIX) else name
+
+
+def turn_name_for(name: str) -> str:
+    """Return the name that other versions call on a durable replica with this `group:` name."""
+    return TURN_PREFIX + name.removeprefix(GROUP_PREFIX)

@@ -89,7 +89,8 @@ def pack_answer(answer: Answer) -> bytes:
         [] if answer.idle_s is None else [answer.idle_s],
         answer.waits_for,
     )
-    return values.pack(fields)
+    turns = (answer.is_waiting, answer.has_more)
+    return values.pack((*fields, *turns) if any(turns) else fields)
 
 
 def read_answer(data: bytes) -> Answer:
@@ -108,6 +109,8 @@ def read_answer(data: bytes) -> Answer:
         shape=next(map(read_shape, read_rows(fields[7], 1, 3)), None),
         idle_s=read_integer(idle[0], 0, MAX_SEQ) if idle else None,
         waits_for=tuple(values.read_text(each, MAX_HANDLER_NAME_BYTES) for each in awaited),
+        is_waiting=len(fields) > 10 and read_flag(fields[10]),
+        has_more=len(fields) > 11 and read_flag(fields[11]),
     )
 
 
@@ -147,6 +150,7 @@ def read_claim(data: bytes) -> tuple[Progress, ...]:
 def pack_ledger(saved: SavedLedger, sets: Sequence[Mapping[Process, Intervals]] = ()) -> bytes:
     """Encode a ledger, with `Ledger.saved_sets`."""
     done, dropped, *others = map(pack_whole_set, sets or ({}, {}))
+    times = (saved.seen_at, saved.begins_at)
     fields = (
         saved.handler,
         str(saved.identity),
@@ -158,7 +162,7 @@ def pack_ledger(saved: SavedLedger, sets: Sequence[Mapping[Process, Intervals]] 
         [] if saved.local_replica is None else [saved.local_replica],
         done,
         dropped,
-        (saved.seen_at, saved.begins_at),
+        (*times, True) if saved.is_rolling_out else times,
         *others,
     )
     return values.pack(fields)
@@ -185,6 +189,7 @@ def read_ledger(data: bytes) -> SavedLedger:
         local_replica=next(map(read_process, read_rows(fields[7], 1, 2)), None),
         seen_at=read_integer(times[0], 0, values.MAX_MILLISECONDS),
         begins_at=read_integer(times[1], 0, values.MAX_MILLISECONDS),
+        is_rolling_out=len(times) > 2 and read_flag(times[2]),
     )
 
 

@@ -18,6 +18,7 @@ from plumtree_quic.messages.keepers import (
     Question,
 )
 from plumtree_quic.messages.signed import Range
+from plumtree_quic.proto.groups.backlog import Backlog
 from plumtree_quic.proto.groups.replica import ROOM_SHARE, Replica
 from plumtree_quic.proto.groups.sets import SeqSets, size_of
 from plumtree_quic.rates import TokenBucket
@@ -135,7 +136,7 @@ class Answers:
                 continue
             state = replica.backlog.streams[stream]
             # A message that can have started again gets the result of that call.
-            known = state.received if replica.is_ready else state.done
+            known = state.received if replica.is_ready and replica.is_working else state.done
             new = [span for each in ranges for span in known.missing(*each)]
             for span in new:
                 replica.backlog.mark_dropped(stream, *span)
@@ -168,7 +169,6 @@ class Answers:
             for peer in replica.active_peers():
                 if peer.latest:
                     peer.queue_parcels(replica.backlog, now, now)
-        max_ranges = MAX_RANGES // max(1, len(offer.questions))
         asked = {each.stream for each in offer.questions}
         counter, listing = replica.announce()
         is_witness = keeper in replica.witnesses
@@ -190,7 +190,7 @@ class Answers:
             idle_s=self._idle_s(offer, now),
             is_leaving=is_leaving,
             awaits_confirmation=is_witness and replica.witnesses.are_needed(now),
-            progress=tuple(self._progress(each, max_ranges) for each in offer.questions),
+            progress=progress_of(replica.backlog, offer.questions),
             announced=tuple(islice(announced, MAX_ANNOUNCED)),
         )
 
@@ -204,24 +204,31 @@ class Answers:
         is_ahead = arrived_at <= min((each.arrived_at for each in oldest), default=inf)
         return max(0, int(now - handled_at)) if is_ahead else None
 
-    def _progress(self, question: Question, max_ranges: int) -> Progress:
-        stream, first, last = question
-        state = self._replica.backlog.streams.get(stream)
-        if state is None:
-            return Progress(stream, first, last)
-        for each in (state.received, state.declined, state.done, state.dropped):
-            last = min(last, each.cutoff(first, max_ranges))
-        # A frame has room for only half as many of these.
-        last = min(last, state.dead_lettered.cutoff(first, max_ranges // 2))
-        held = Intervals.of(state.received.within(first, last))
-        for declined in state.declined.within(first, last):
-            held.remove(*declined)
-        return Progress(
-            stream=stream,
-            first=first,
-            last=last,
-            held=tuple(held.ranges()),
-            done=tuple(state.done.within(first, last)),
-            dropped=tuple(state.dropped.within(first, last)),
-            dead_lettered=tuple(state.dead_lettered.within(first, last)),
-        )
+
+def progress_of(backlog: Backlog, questions: Sequence[Question]) -> tuple[Progress, ...]:
+    """Answer questions, each as far as it fits in an answer."""
+    max_ranges = MAX_RANGES // max(1, len(questions))
+    return tuple(_progress(backlog, each, max_ranges) for each in questions)
+
+
+def _progress(backlog: Backlog, question: Question, max_ranges: int) -> Progress:
+    stream, first, last = question
+    state = backlog.streams.get(stream)
+    if state is None:
+        return Progress(stream, first, last)
+    for each in (state.received, state.declined, state.done, state.dropped):
+        last = min(last, each.cutoff(first, max_ranges))
+    # A frame has room for only half as many of these.
+    last = min(last, state.dead_lettered.cutoff(first, max_ranges // 2))
+    held = Intervals.of(state.received.within(first, last))
+    for declined in state.declined.within(first, last):
+        held.remove(*declined)
+    return Progress(
+        stream=stream,
+        first=first,
+        last=last,
+        held=tuple(held.ranges()),
+        done=tuple(state.done.within(first, last)),
+        dropped=tuple(state.dropped.within(first, last)),
+        dead_lettered=tuple(state.dead_lettered.within(first, last)),
+    )

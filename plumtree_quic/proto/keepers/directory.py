@@ -204,7 +204,26 @@ class Directory:
             new = {at: each for at, each in members.items() if (key, at) not in self._greeted}
             if new and (key in self.unknown or needs_all) and key not in self.refused:
                 self.to_greet[key] = new
-        return [each for each in self.groups if self._update_group(each, now)]
+        changed = [each for each in self.groups if self._update_group(each, now)]
+        return changed + self._update_turns(changed)
+
+    def _update_turns(self, changed: list[KeptGroup]) -> list[KeptGroup]:
+        """Return the groups that take over from another version, and must hear of its results."""
+        ended = {each.ledger for each in changed if not each.replicas}
+        successors = []
+        for group in (each for each in self.groups if each.replicas):
+            ledger = group.ledger
+            if ledger.is_rolling_out and not self._has_other_version(ledger.handler):
+                ledger.is_rolling_out = False
+                ledger.is_changed = True
+            if not ended.isdisjoint(ledger.versions):
+                group.restart()
+                successors.append(group)
+        return successors
+
+    def _has_other_version(self, handler: str) -> bool:
+        prefix = replica_name(KEEP_PREFIX, subject_of(handler))
+        return any(each != handler and each.startswith(prefix) for each in self.advertisers)
 
     def _update_group(self, group: KeptGroup, now: float) -> bool:
         """Return whether its replicas have changed."""
@@ -381,6 +400,7 @@ class Directory:
                 shape = shapes[key]
                 age = earliest(shape.age, self.remembered.get(key, shape).age)
                 ledger = self._new_ledger(handler, identity, attrs.evolve(shape, age=age), now)
+                ledger.is_rolling_out = self._has_other_version(handler)
                 self.groups.append(KeptGroup(ledger, self._local_key, now))
                 by_name[name].append(self.groups[-1])
                 if key not in live:
@@ -436,12 +456,15 @@ class Directory:
     def _keep_replaced_topics(self, ledger: Ledger, successors: Sequence[Ledger]) -> bool:
         """Narrow a ledger to the topics that were replaced by others, if there are any.
 
-        The new ones may be mistyped, so the old ones end like a group without replicas.
+        The new ones may be mistyped, so the old ones end like a group without replicas. So do the
+        topics that a version has added, if it has stopped before its turn.
         """
         topics = ledger.shape.topics
         replaced = tuple(at for at in topics if not any(new.topics.find(at) for new in successors))
         has_new = any(not ledger.topics.find(at) for new in successors for at in new.shape.topics)
-        if ledger.declared or not (replaced and has_new):
+        if ledger.declared is not None:
+            replaced = tuple(at for at in replaced if not ledger.declared.topics.find(at))
+        if not (replaced and (ledger.is_rolling_out or (has_new and not ledger.declared))):
             return False
         if replaced != topics:
             handler = replica_name(KEEP_PREFIX, ledger.name, topics_digest(replaced, has_key=False))

@@ -86,6 +86,8 @@ class Ledger:
         is_plain: whether a default group's new jobs are left to gossip, because its replicas are
             plain or cannot be reached.
         is_replaced: whether it has no replicas, because they have changed to other topics.
+        is_rolling_out: whether another version has had replicas for as long as it has existed. It
+            may then never have had its turn, so the group has not dropped its further topics.
         identities: those of the replicas that this process has seen.
         has_had_jobs: whether this node may know of any job of the group.
         has_unsaved_failures: whether a crash would turn failed jobs into pending ones.
@@ -119,6 +121,7 @@ class Ledger:
     expects_keepers: bool = False
     is_plain: bool = False
     is_replaced: bool = False
+    is_rolling_out: bool = False
     identities: set[NodeId] = attrs.field(factory=set)
     has_had_jobs: bool = False
     has_unsaved_failures: bool = False
@@ -501,6 +504,7 @@ class Ledger:
             local_replica=self._saved.local_replica if self._saved else local_replica,
             seen_at=seen_at,
             begins_at=self.begins_at,
+            is_rolling_out=self.is_rolling_out,
         )
 
     @classmethod
@@ -513,6 +517,7 @@ class Ledger:
         """Reverse `save`. Add the retained messages next, and then call `finish_loading`."""
         ledger = cls(saved.handler, saved.identity, saved.shape, lost, saved=saved)
         ledger.begins_at = saved.begins_at
+        ledger.is_rolling_out = saved.is_rolling_out
         ledger.has_had_jobs = True
         ledger.done.merge(saved.done)
         for target, whole in zip(ledger.saved_sets, sets, strict=False):

@@ -221,9 +221,10 @@ async def test_keys_that_differ_degrade_the_replicas_while_it_lasts(caplog):
 @pytest.mark.slow
 @pytest.mark.parametrize("change", [{"topic": ["orders", "returns"]}, {"key": one_key}])
 @virtual
-async def test_split_group_duplicates_and_is_degraded_while_it_lasts(change, caplog):
+async def test_split_plain_group_duplicates_and_is_degraded_while_it_lasts(change, caplog):
     async with cluster(1) as net:
-        old, new = await start(net, "w#1"), await start(net, "w#2", **change)
+        old = await start(net, "w#1", durable=False)
+        new = await start(net, "w#2", durable=False, **change)
         sent = await publish(net[0], 20)
         await asyncio.sleep(3.0)
         assert old.handled == new.handled == sent
