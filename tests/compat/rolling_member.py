@@ -9,6 +9,7 @@ ROLE is a JSON object, in which each key is optional:
     publish    whether it publishes jobs at a steady rate
     kept_by    the arguments with which it has each job confirmed
     work       the further arguments of its worker. With `dead_letter`, every fifth job fails
+    topics     those of its worker, if it has more than one
     letters    whether it reads the dead letters
 
 All processes append lines of the form "KIND PROCESS TEXT" to the file "events".
@@ -71,7 +72,7 @@ def subscribe(node: Node, role: dict, events: Events) -> None:
 
     if "work" in role:
         options = {"replicas": WORKERS, "concurrency": 8, "retries": 0} | role["work"]
-        node.subscriber(TOPIC, group=GROUP, **options)(bill)
+        node.subscriber(role.get("topics", TOPIC), group=GROUP, **options)(bill)
     if role.get("letters"):
         node.subscriber(LETTERS)(read_letter)
 

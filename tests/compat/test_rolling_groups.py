@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from tests.compat.conftest import HERE
-from tests.compat.rolling_member import LETTERS, fails
+from tests.compat.rolling_member import LETTERS, TOPIC, fails
 from tests.compat.test_private_topics import Member
 from tests.rigs.site import Site
 from tests.rigs.waiting import WAIT_S, until
@@ -146,3 +146,16 @@ async def test_group_with_keepers_and_dead_letters(fleet, released, current):
     assert must_be_listed
     assert must_be_listed <= set(states["keeper#a"]["failed"]) <= fleet.jobs("letter").keys()
     assert [each for each in fleet.alarms() if "retry or discard" not in each[1]] == []
+
+
+async def test_version_with_another_topic_waits_for_a_released_worker(fleet, released, current):
+    await fleet.start(released, "worker#old", work={"durable": True})
+    await fleet.start(current, "web#new", publish=True)
+    await fleet.until_busy("worker#old")
+    await fleet.start(current, "worker#new", work={"durable": True}, topics=[TOPIC, "refunds"])
+    await fleet.until_busy("worker#old")
+    assert not any(process.startswith("worker#new") for process, _ in fleet.events("ran"))
+    await fleet.stop("worker#old")
+    await fleet.until_busy("worker#new")
+    await fleet.finish()
+    assert fleet.jobs("ran") == fleet.jobs("published")

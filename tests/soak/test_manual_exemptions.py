@@ -227,7 +227,7 @@ def test_durable_reader_is_degraded_only_until_the_message_of_a_lost_key_expires
     story.history.audiences[sent.id] = {"reader-1"}
     story["api-1"].has_lost_keys = is_key_lost
     story.end("api-1", 1.5, is_graceful=False, back_at=5.0)
-    reason = "this node keeps failing to get the key of 'orders.eu'"
+    reason = "this node kept failing to get the key of 'orders.eu'"
     story.history.health.append(HealthSample(story["reader-1"], sampled_at, (reason,)))
     assert ("health returns" not in story.violated) == is_excused
 
@@ -289,11 +289,11 @@ def test_restart_of_a_keeper_repeats_only_a_refused_job(is_refused, has_restarte
 @pytest.mark.parametrize(
     ("name", "outcomes", "sampled_at", "reason", "is_excused"),
     [
-        ("api-1", ["ok", "NotCovered"], 300.0, "has unconfirmed jobs", True),
-        ("api-1", ["ok", "NotCovered"], 303.0, "has unconfirmed jobs", False),
+        ("api-1", ["ok", "NotCovered"], 300.0, "had unconfirmed jobs", True),
+        ("api-1", ["ok", "NotCovered"], 303.0, "had unconfirmed jobs", False),
         ("api-1", ["ok", "NotCovered"], 300.0, "has failed jobs", False),
-        ("api-1", ["NotCovered", "ok"], 300.0, "has unconfirmed jobs", False),
-        ("reader-1", ["ok", "NotCovered"], 300.0, "has unconfirmed jobs", False),
+        ("api-1", ["NotCovered", "ok"], 300.0, "had unconfirmed jobs", False),
+        ("reader-1", ["ok", "NotCovered"], 300.0, "had unconfirmed jobs", False),
     ],
 )
 def test_publisher_stays_degraded_only_for_five_minutes_after_an_unconfirmed_call(

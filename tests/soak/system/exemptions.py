@@ -1200,7 +1200,7 @@ def last_jobs_were_unconfirmed(history, sample, reason):
     calls = [each for each in history.kept_by.values() if each.sent.publisher is sample.process]
     ended = [each for each in calls if each.ended_at <= sample.at]
     last = max(ended, key=lambda each: each.ended_at, default=None)
-    if "has unconfirmed jobs" in reason and last and last.outcome == "NotCovered":
+    if "had unconfirmed jobs" in reason and last and last.outcome == "NotCovered":
         event = Event("no confirmation", [sample.process.name], last.ended_at, last.ended_at + 300)
         if event.overlaps(sample.at, sample.at):
             yield event
