@@ -59,7 +59,7 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
-            # GROUP:WORKERS:TOPICS:PUBLISHERS. The topics cannot change later. Do not list
+            # GROUP:WORKERS:TOPICS:PUBLISHERS. Choose the topics for good. Do not list
             # publishers that declare the group themselves, because their failed jobs would be
             # listed in two places, and could be retried in both. A patch that changes this value
             # must repeat POD_NAMESPACE above it, because Kustomize moves patched variables first.
@@ -110,8 +110,8 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 60
-          # Ready once the node has started with a valid certificate and tried its seeds, so the
-          # first pod can become ready on its own.
+          # A keeper on a new volume is ready once it has reached a member, and copied the others'
+          # jobs. The first pods therefore have to start in parallel.
           readinessProbe:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 5
