@@ -3,6 +3,7 @@
 confirm FIRST     publish jobs from this number on, and print each one that keepers confirm
 publish COUNT     publish jobs without confirmation, of which the last is large
 work [NUMBER...]  print each billed job, and give up these
+mistyped          like work, with a typo in `keepers=`
 """
 
 import asyncio
@@ -48,12 +49,13 @@ async def main(role, numbers):
             raise GiveUp("declined")
         print("billed", int(message.payload), flush=True)
 
-    if role == "work":
-        node.subscriber(TOPIC, bill, group=GROUP, durable=True, keepers=KEEPERS)
+    keepers = {"work": KEEPERS, "mistyped": "/node/typo"}.get(role)
+    if keepers:
+        node.subscriber(TOPIC, bill, group=GROUP, durable=True, keepers=keepers)
     async with node:
         await node.ready(TIMEOUT_S)
         print("listens on", node.address, flush=True)
-        if role != "work":
+        if not keepers:
             await {"confirm": confirm, "publish": publish}[role](node, *numbers)
         await asyncio.Event().wait()
 

@@ -344,8 +344,8 @@ class Directory:
         newer = self.remembered.get(key) if group in self._unconfirmed else None
         shape = self._shapes.get(key) or newer or ledger.shape
         greeted = self._shapes_of(ledger.handler, replicas)
-        for other in greeted.values():
-            shape = _with_keepers_of(shape, other)
+        for described in greeted.values():
+            shape = _with_keepers_of(shape, described)
         is_incomplete = len(greeted) < len(replicas)
         if is_incomplete and self._needs_all_names(key, was_named=ledger.shape.is_named):
             shape = _with_keepers_of(shape, ledger.shape)  # until the others have answered

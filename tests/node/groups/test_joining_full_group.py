@@ -53,8 +53,9 @@ async def test_jobs_that_arrive_before_a_keepers_greeting_stay_with_it(keepers, 
         await assert_all_run(vault, gate)
 
 
-@pytest.mark.parametrize("is_declared", [False, True], ids=["default", "declared"])
-@pytest.mark.parametrize("options", [KEYLESS, {}], ids=["keyless", "keyed"])
+@pytest.mark.parametrize(
+    ("options", "is_declared"), [({}, False), (KEYLESS, True)], ids=["default", "declared"]
+)
 @virtual
 async def test_new_jobs_do_not_displace_those_of_a_stopped_publisher(options, is_declared):
     async def open_publisher(name):

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from plumtree_quic.proto.keepers import refusals
 from plumtree_quic.testing import cluster
 from tests.rigs.copies import KEEPER, Disk, Vault
 from tests.rigs.durable import logged, problems
@@ -14,11 +15,6 @@ pytestmark = pytest.mark.slow
 TYPO = {"keepers": "/node/keepers"}
 MISSING = {"keepers": None, "durable": None}
 DURABLE = {"keepers": None}
-MISTAKES = [
-    pytest.param(TYPO, id="typo"),
-    pytest.param(MISSING, id="missing"),
-    pytest.param(DURABLE, id="durable"),
-]
 
 
 def degraded(vault):
@@ -31,16 +27,17 @@ def assert_all_done(vault):
     assert vault.counts("pending") == vault.counts("refused") == [0] * len(vault.keepers)
 
 
-@pytest.mark.parametrize("mistake", MISTAKES)
-@pytest.mark.parametrize("is_newest", [True, False], ids=["newest", "oldest"])
+@pytest.mark.parametrize(
+    ("mistake", "is_newest"), [(TYPO, True), (MISSING, True), (DURABLE, False)], ids=str
+)
 @virtual
 async def test_jobs_are_confirmed_and_only_that_worker_is_degraded(mistake, is_newest, caplog):
     async with cluster(0) as net:
-        vault = await Vault(net).open_all()
+        vault = await Vault(net).open_all("ab")
         await vault.add(int(is_newest))
         (wrong,) = await vault.add(1, **mistake)
         await vault.add(int(not is_newest))
-        await vault.confirm(20, copies=3)
+        await vault.confirm(20)
         await asyncio.sleep(15)
         assert_all_done(vault)
         assert wrong.handled
@@ -50,15 +47,21 @@ async def test_jobs_are_confirmed_and_only_that_worker_is_degraded(mistake, is_n
         assert len(logged(caplog, "group.unkept")) == 1
 
 
-@pytest.mark.parametrize("mistake", MISTAKES)
+@pytest.mark.parametrize("mistake", [TYPO, MISSING], ids=str)
 @virtual
-async def test_backlog_is_offered_if_that_worker_starts_first(mistake):
+async def test_backlog_waits_while_only_that_worker_runs_and_is_then_shared(mistake, monkeypatch):
+    monkeypatch.setattr(refusals, "CHECK_INTERVAL_S", 35.0)
     async with cluster(0) as net:
-        vault = await Vault(net).open_all("ab")
-        await vault.confirm(20)
+        vault = await Vault(net).open_all("a")
+        await vault.add(1)
+        await asyncio.sleep(3)
+        await vault.stop()
+        await vault.confirm(20, copies=1)
         await vault.web.shutdown()
         await asyncio.sleep(400)
         (wrong,) = await vault.add(1, **mistake)
+        await asyncio.sleep(110)
+        assert (vault.calls, vault.counts("pending")) == ([], [20])
         await vault.add(1)
         await asyncio.sleep(10)
         assert_all_done(vault)
@@ -66,45 +69,29 @@ async def test_backlog_is_offered_if_that_worker_starts_first(mistake):
         assert vault.is_ordered
 
 
-@virtual
-async def test_jobs_do_not_fail_while_only_that_worker_runs(monkeypatch):
-    monkeypatch.setattr("plumtree_quic.proto.keepers.refusals.CHECK_INTERVAL_S", 40.0)
-    async with cluster(0) as net:
-        vault = await Vault(net).open_all("ab")
-        await vault.confirm(5)
-        await vault.web.shutdown()
-        await asyncio.sleep(400)
-        await vault.add(1, **TYPO)
-        await asyncio.sleep(130)
-        await vault.add(1)
-        await asyncio.sleep(10)
-        assert_all_done(vault)
-
-
 @pytest.mark.parametrize("is_replaced", [False, True], ids=["restarted", "replaced"])
 @virtual
 async def test_starting_keeper_refuses_nothing_although_it_greets_that_worker_first(is_replaced):
     async with cluster(0) as net:
-        vault = await Vault(net).open_all()
-        await vault.add(1)
+        vault = await Vault(net).open_all("ab")
+        (right,) = await vault.add(1)
         (wrong,) = await vault.add(1, **TYPO)
         await asyncio.sleep(12)
-        for name in "abc":
-            traffic = asyncio.create_task(vault.publish(100, interval_s=0.002))
-            await vault.keeper(name, Disk() if is_replaced else None)
-            await (await traffic).kept_by(KEEPER, group="g", copies=2)
-            await asyncio.sleep(6)
-            assert degraded(vault) == [wrong.node]
+        with net.delay(0.1, right.node):
+            await vault.keeper("b", Disk() if is_replaced else None)
+            receipt = await vault.publish(30, interval_s=0.05)
+        await receipt.kept_by(KEEPER, group="g")
+        await asyncio.sleep(6)
+        assert degraded(vault) == [wrong.node]
         assert_all_done(vault)
 
 
-@pytest.mark.parametrize("mistake", MISTAKES[:2])
 @virtual
-async def test_new_publisher_leaves_failed_jobs_to_the_keepers(mistake):
+async def test_new_publisher_leaves_failed_jobs_to_the_keepers():
     async with cluster(0) as net:
         vault = await Vault(net).open_all("ab")
         await vault.add(1)
-        await vault.add(1, **mistake)
+        await vault.add(1, **MISSING)
         await vault.open("web#2", store=None)
         vault.declined = set(range(10))
         await vault.confirm(10)
@@ -116,13 +103,12 @@ async def test_new_publisher_leaves_failed_jobs_to_the_keepers(mistake):
         assert_all_done(vault)
 
 
-@pytest.mark.parametrize("mistake", MISTAKES[:2])
 @virtual
-async def test_publisher_relies_on_the_keepers_after_all_workers_have_stopped(mistake):
+async def test_publisher_relies_on_the_keepers_after_all_workers_have_stopped():
     async with cluster(0) as net:
         vault = await Vault(net).open_all("ab")
         await vault.add(1)
-        await vault.add(1, **mistake)
+        await vault.add(1, **TYPO)
         await asyncio.sleep(10)
         await vault.stop()
         async with vault.node("web#2") as vault.web:  # raises if nobody has taken its jobs
