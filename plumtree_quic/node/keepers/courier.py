@@ -119,9 +119,7 @@ class Courier:
 
     def _on_offered(self, target: Process, stream: Process, span: Range) -> None:
         self._group.on_offered(target, stream, span, time.monotonic())
-        ledger = self._group.ledger
-        # Replicas that do not name this keeper ignore the offer, whatever its jobs are.
-        if stream in self._own or (ledger.declared is not None and ledger.shape.is_named):
+        if self._group.ledger.declared is not None or stream in self._own:
             self.refusals.on_offered(target, stream, span)
 
     def _page_limit(self, member: NodeId, stream: Process, first: int) -> int:
