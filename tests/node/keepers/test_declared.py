@@ -16,6 +16,7 @@ from plumtree_quic import (
     StorageConfig,
     Topic,
 )
+from plumtree_quic.node.keepers.failed_jobs import FailedJobs
 from plumtree_quic.security.cert_cache import SignatureVerdict
 from plumtree_quic.sim.keys import SimCertificateCache
 from plumtree_quic.testing import cluster
@@ -618,7 +619,9 @@ async def test_topic_that_is_declared_while_the_ledgers_load_keeps_its_work(step
 
 
 @virtual
-async def test_retry_that_has_failed_in_another_group_does_not_run_there():
+async def test_retry_that_has_failed_in_another_group_does_not_run_there(monkeypatch):
+    # As in an outbox of 0.9.0, where a retry is pending for every group on its topic.
+    monkeypatch.setattr(FailedJobs, "_close_in_other_groups", lambda *_: None)
     async with cluster(0) as net:
         shop, shipping = Shop(net), Shop(net, group="shipping")
         web = await declare(shop)
