@@ -42,6 +42,8 @@ ANSWER = Answer(
     progress=(Progress(STREAM, 4, 8, ((4, 7),), ((5, 6),), ((6, 6),)),),
     announced=MARKS,
     shape=SHAPE,
+    is_waiting=True,
+    has_more=True,
 )
 LEDGER = SavedLedger(
     handler="keep:g:0123abcd",
@@ -52,6 +54,7 @@ LEDGER = SavedLedger(
     unlisted_count=2,
     marks=MARKS,
     local_replica=STREAM,
+    is_rolling_out=True,
 )
 INQUIRY = keepers.Inquiry(LEDGER.handler, API.identity, SHAPE.replicas, OFFER.questions)
 each_kind = pytest.mark.parametrize(

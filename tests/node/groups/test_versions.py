@@ -8,6 +8,8 @@ import attrs
 import pytest
 
 from plumtree_quic import MemoryStore, StorageConfig
+from plumtree_quic.admin import reports
+from plumtree_quic.cli.status_application import application_lines
 from tests.rigs.copies import Disk
 from tests.rigs.default_groups import KINDS, LAN, open_shop
 from tests.rigs.durable import key_of, logged, problems
@@ -50,6 +52,10 @@ def warnings(caplog):
     return [each for each in texts if "seeds" not in each]  # the test kit lists stopped nodes too
 
 
+def status(node):
+    return "\n".join(each.plain for each in application_lines(reports.status(node)))
+
+
 def count(workers):
     return sum(len(each.started) for each in workers)
 
@@ -83,14 +89,16 @@ async def test_waiting_version_names_the_working_one_and_is_degraded_after_five_
         (new,) = await shop.add(1, topic=BOTH)
         await shop.publish(3, topic="refunds")
         await asyncio.sleep(290)
-        assert (new.group.stats().waits_for, old.group.stats().waits_for) == ((old.node.id,), ())
+        assert f"waiting for another version to stop: {old.node.id}" in status(new.node)
+        assert "waiting" not in status(old.node)
         assert (problems(new.node), shop.calls) == ("", [])
         await asyncio.sleep(15)
         assert f"waits for {old.node.id} to stop" in problems(new.node)
         assert problems(old.node) == problems(shop.web) == ""
         await shop.stop(old)
         await assert_each_ran_once(shop)
-        assert (problems(new.node), new.group.stats().waits_for) == ("", ())
+        assert problems(new.node) == ""
+        assert "waiting" not in status(new.node)
 
 
 @pytest.mark.parametrize("awaits_ready", [True, False])
