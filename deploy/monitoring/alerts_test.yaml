@@ -1606,7 +1606,7 @@ tests:
               summary: "unserved is gone, with unfinished jobs for group billing: 7"
               description: "Keep its volume, and start a node on its state directory with storage.enabled=true."
 
-  # tests/deploy/test_keeper_alerts.py has more cases, with the metrics of real nodes.
+  # The test suite (test_keeper_alerts.py) has more cases, with the metrics of real nodes.
   - name: one keeper of three is too few, but not two, or the only one, or one after forget-keeper
     interval: 1m
     input_series:
