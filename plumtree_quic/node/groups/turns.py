@@ -20,6 +20,7 @@ from plumtree_quic.node.rpc.requests import OutgoingRequest, Requests
 from plumtree_quic.node.supervisor import SupervisedTask
 from plumtree_quic.proto.groups.answers import progress_of
 from plumtree_quic.proto.groups.backlog import Entry
+from plumtree_quic.proto.groups.hold import Hold
 from plumtree_quic.proto.groups.replica import Replica
 from plumtree_quic.proto.groups.versions import POLL_INTERVAL_S, Version
 from plumtree_quic.wire.keepers import pack_answer, pack_offer, read_answer, read_offer
@@ -47,6 +48,7 @@ class Turns:
 
     _name: str
     _shape: Shape
+    _is_keyed: bool
     _replica: Replica
     _members: GroupMembers
     _parcels: Parcels
@@ -57,6 +59,7 @@ class Turns:
     _wake: Callable[[], None]
     waits_for: tuple[NodeId, ...] = ()
     _versions: dict[str, Version] = attrs.field(factory=dict)
+    _hold: Hold | None = None
     # For each version, the task that calls it, and the replica that this task calls.
     _calls: dict[Version, tuple[SupervisedTask, Process]] = attrs.field(factory=dict)
     _waiting_since: float = inf
@@ -88,9 +91,7 @@ class Turns:
             for each in self._versions.values()
             if each.has_turn(own, now, is_working=is_working)
         ]
-        if bool(ahead) != replica.is_holding:
-            replica.hold(self._must_wait if ahead else None)
-            self._wake()
+        self._update_hold(ahead, now)
         known = (each for each in ahead if each.topics is not None or not each.is_awaited(now))
         waits_for = tuple(sorted(at.node_id for each in known for at in each.replicas.values()))
         was_waiting = bool(self.waits_for)
@@ -103,10 +104,18 @@ class Turns:
             self._waiting_since = inf
             logger.info("group %r takes over from its other version", self._name, extra=extra)
 
-    def _must_wait(self, entry: Entry) -> bool:
-        if not self._replica.is_group_stopping or self._outlives_publisher(entry.stream):
-            return True
-        return any(each.may_handle(entry.topic) for each in self._versions.values())
+    def _update_hold(self, ahead: list[Version], now: float) -> None:
+        hold = self._hold
+        if hold is None:
+            is_current = not ahead
+        else:
+            backlog_count = len(self._replica.backlog.entries)
+            is_current = hold.ahead == ahead and not hold.has_expired(backlog_count, now)
+        if not is_current:
+            hold = Hold(ahead, self._outlives_publisher, self._is_keyed, now) if ahead else None
+            self._hold = hold
+            self._replica.hold(None if hold is None else hold.must_wait)
+            self._wake()
 
     # --- calls ------------------------------------------------------------------------------------
 

@@ -4,6 +4,7 @@ The other keepers read the change in this one's record. proto/keepers/untold.py 
 """
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 
@@ -25,6 +26,8 @@ logger = logging.getLogger("plumtree_quic")
 
 # Covers two comparisons between keepers, or the detection of a crashed replica.
 TIMEOUT_S = 30.0
+# A keeper that is slower than this reads the change in its next comparison.
+PROMPT_TIMEOUT_S = 1.0
 
 
 @attrs.define(eq=False, repr=False)
@@ -85,7 +88,17 @@ class Cancellation:
                 f"may still run, because {problem}; it keeps trying",
                 tuple(unaware),
             )
+        if ids is not None:
+            await self._tell_keepers(name, version)
         return count
+
+    async def _tell_keepers(self, name: str, version: int) -> None:
+        """Another running keeper may list the jobs as failed, and could retry them."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(PROMPT_TIMEOUT_S):
+                while unaware := self._unread(declared := await self._jobs.declared(name), version):
+                    await self._prompt(declared, unaware)
+                    await asyncio.sleep(POLL_INTERVAL_S)
 
     def _cancel_slice(self, declared: DeclaredGroup, stream: Process, ranges: list[Range]) -> int:
         if not (canceled := declared.cancel(stream, ranges)):
@@ -108,21 +121,24 @@ class Cancellation:
     def _unaware(self, declared: DeclaredGroup, version: int) -> list[NodeId]:
         """Return who has yet to hear of canceled jobs. One replica tells all the others."""
         directory = self._directory
-        served = [each for each in directory.serving(declared) if each.replicas]
-        if declared.untold:
-            if ungreeted := directory.ungreeted(declared):
-                return ungreeted
-            if untold := [each for each in served if each.ledger.untold]:
-                return sorted(at.node_id for each in untold for at in each.replicas.values())
+        if not declared.untold:
+            return []
+        if ungreeted := directory.ungreeted(declared):
+            return ungreeted
+        if served := [each for each in directory.serving(declared) if each.replicas]:
+            untold = (each for each in served if each.ledger.untold)
+            return sorted(at.node_id for each in untold for at in each.replicas.values())
+        return self._unread(declared, version, declared.peers.known)
+
+    def _unread(
+        self, declared: DeclaredGroup, version: int, others: Collection[NodeId] = ()
+    ) -> list[NodeId]:
+        """Return the running keepers, and `others`, that have yet to read this one's record."""
         if not declared.has_publishers:
             return []
-        # A running keeper may list the jobs as failed, and could retry them. An absent one can only
-        # offer them again, which is harmless once the replicas know.
         peers = declared.peers
-        live = directory.keepers_with_publishers.get(declared.name, ())
-        keepers = {each for each in live if each.identity == self._local_id.identity}
-        if declared.untold and not served:
-            keepers |= peers.known
+        live = self._directory.keepers_with_publishers.get(declared.name, ())
+        keepers = {each for each in live if each.identity == self._local_id.identity}.union(others)
         keepers -= {self._local_id, *peers.with_other_topics()}
         return sorted(each for each in keepers if peers.unread_from.get(each, 0) <= version)
 

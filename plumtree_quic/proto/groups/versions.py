@@ -3,14 +3,16 @@
 Versions cannot share work, so of those that have a topic in common, only one works at a time. Each
 replica polls one replica of every such version, as a keeper would, and follows these rules:
 
-1. Wait for a version that is working. If both work, or neither, the one with the oldest process
-   has the turn. A replica of 0.9.0 never waits, so its version always has it.
+1. Wait for a version that is working. If neither works, the one with the oldest process has the
+   turn. If both do, after a partition or a stall, the one with more replicas has it, or else the
+   newer one. A replica of 0.9.0 never waits, so its version always has the turn.
 2. A waiting version keeps its backlog as usual, and removes the jobs that the working one finishes.
 3. The oldest replica of the working version forwards the jobs that the other lacks. So does each
    replica of a version that is stopping.
 4. A stopping version leaves a job to another that holds it, and has said since that it stays. They
    therefore never rely on each other.
-5. A waiting version that stops first runs the jobs that only it can handle, and that no disk keeps.
+5. A waiting version does run the jobs that the working one cannot handle, if no disk keeps them.
+   They would pile up in the memory of the processes that a rollback stops. See hold.py.
 """
 
 from collections import deque
@@ -124,7 +126,10 @@ class Version:
             return True
         if self.is_working != is_working:
             return self.is_working
-        return min(each[::-1] for each in self.replicas) < min(each[::-1] for each in own)
+        is_older = min(each[::-1] for each in self.replicas) < min(each[::-1] for each in own)
+        if not is_working:
+            return is_older
+        return len(self.replicas) > len(own) if len(self.replicas) != len(own) else not is_older
 
     def is_awaited(self, now: float) -> bool:
         """Whether its first answer, or more of its backlog, is still expected."""
@@ -222,10 +227,11 @@ class Version:
         visit.held.add(stream, progress.held)
         if (state := self._replica.backlog.streams.get(stream)) is None:
             return
-        if self.is_working:
-            received = [part for each in progress.done for part in state.received.within(*each)]
-            self._finish(progress, self._examined.missing(stream, received), now)
-            self._examined.add(stream, received)
+        finished = Intervals.of(at for each in progress.done for at in state.received.within(*each))
+        for span in () if self.is_working else progress.dropped:
+            finished.remove(*span)  # a waiting version's overflow must not end a job for all
+        self._finish(progress, self._examined.missing(stream, finished.ranges()), now)
+        self._examined.add(stream, finished.ranges())
         gaps = visit.held.missing(stream, [(progress.first, progress.last)])
         if any(any(self._replica.backlog.between(stream, *each)) for each in gaps):
             visit.lacking_in_pass.add(stream)

@@ -146,6 +146,14 @@ class Ledger:
         failures = (self.dropped, self.dead_lettered, self.failed, self.unsettled)
         return self.done, *failures, self.confirmed, self.skipped
 
+    @property
+    def is_declared_work(self) -> bool:
+        """Whether it has a declared group, and more than the topics that a rollback has left."""
+        declared = self.declared
+        if declared is None or not self.is_replaced:
+            return declared is not None
+        return any(map(declared.topics.find, self.shape.topics))
+
     def takes(self, topic: str) -> bool:
         """Whether new messages on a topic are the group's jobs.
 

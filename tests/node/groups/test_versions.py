@@ -84,7 +84,7 @@ async def test_rolling_deploy_runs_each_job_once(change, caplog):
 @virtual
 async def test_waiting_version_names_the_working_one_and_is_degraded_after_five_minutes():
     async with open_shop() as shop:
-        await shop.open()
+        await shop.open(store=Disk())
         (old,) = await shop.add(1)
         (new,) = await shop.add(1, topic=BOTH)
         await shop.publish(3, topic="refunds")
@@ -135,18 +135,19 @@ async def test_versions_that_start_together_agree_on_one(durable):
         await assert_each_ran_once(shop)
 
 
+@pytest.mark.parametrize("old_count", [1, 2])
 @virtual
-async def test_only_one_version_goes_on_after_a_partition_in_which_both_worked():
+async def test_larger_or_newer_version_goes_on_after_a_partition_in_which_both_worked(old_count):
     async with open_shop() as shop:
         await shop.open()
-        (old,), (new,) = await shop.add(1), await shop.add(1, topic=BOTH)
+        old, (new,) = await shop.add(old_count), await shop.add(1, topic=BOTH)
         with shop.net.partition(new.node, shop.net[0]):
             await asyncio.sleep(60)
             assert new.group.replica.is_working
         await asyncio.sleep(40)
         await shop.publish(10)
         await assert_each_ran_once(shop)
-        assert (len(old.started), new.started) == (10, [])
+        assert (count(old), count([new])) == ((10, 0) if old_count == 2 else (0, 10))
 
 
 @pytest.mark.parametrize("has_restarted", [False, True])
@@ -176,17 +177,66 @@ async def test_jobs_on_a_new_topic_survive_a_rollback(has_restarted):
         assert problems(shop.web) == ""
 
 
+@pytest.mark.parametrize("crashes", [False, True])
 @virtual
-async def test_version_that_is_rolled_back_runs_the_jobs_that_would_be_lost(caplog):
-    async with open_shop(call_s=3.0) as shop:
-        old, new = await shop.add(1), await shop.add(2, topic=BOTH)
+async def test_waiting_version_runs_the_new_topics_jobs_that_no_disk_keeps(crashes):
+    async with open_shop(call_s=2.0, concurrency=1) as shop:
+        old, new = await shop.add(1), await shop.add(1, topic=BOTH)
+        third = await shop.add(1, topic=BOTH, **KEYED)
         assert await shop.run_script(20) == ""
         shop.topic = "refunds"
-        assert await shop.run_script(3, "cron2") == ""
-        await asyncio.sleep(1)
+        assert await shop.run_script(15, "cron2") == ""
+        await asyncio.sleep(35)
+        if crashes:
+            shop.crash(*new)
+        else:
+            await shop.stop(*new)
+        await assert_each_ran_once(shop, 30)
+        assert (count(old), count(new), count(third)) == (20, 15, 0)
+
+
+@virtual
+async def test_rollback_of_a_version_and_its_publisher_loses_no_job_of_the_new_topic(caplog):
+    async with open_shop(call_s=0.9, concurrency=1) as shop:
+        await shop.open()
+        old, new = await shop.add(1), await shop.add(1, topic=BOTH)
+        await shop.publish(3)
+        await shop.publish(30, topic="refunds", interval_s=1)
         await shop.stop(*new)
-        await assert_each_ran_once(shop, 20)
-        assert (count(old), count(new), warnings(caplog)) == (20, 3, [])
+        assert await shop.stop_web() == ""
+        await assert_each_ran_once(shop, 1)
+        assert (count(old), count(new), warnings(caplog)) == (3, 30, [])
+
+
+@virtual
+async def test_job_on_the_new_topic_does_not_overtake_an_earlier_one_with_its_key():
+    async with open_shop(call_s=2.0, concurrency=1, **KEYED) as shop:
+        await shop.open()
+        await shop.add(1)
+        new = await shop.add(1, topic=BOTH, concurrency=10)
+        await shop.publish(10)
+        await shop.publish(10, topic="refunds")
+        await assert_each_ran_once(shop, 30)
+        assert (shop.is_ordered, count(new)) == (True, 10)
+
+
+@virtual
+async def test_keeper_forgets_only_the_undeclared_topic_that_a_rollback_has_left():
+    async with open_shop(keepers="/node/keeper") as shop:
+        keeper = shop.node("keeper#1", store=Disk())
+        keeper.keep_for("g", topics="orders", replicas="/node/billing", publishers="/node/web")
+        await keeper.start()
+        web = await shop.open()
+        _, new = await shop.add(1), await shop.add(1, topic=BOTH)
+        await web.broadcast(b"99", "refunds")
+        await asyncio.sleep(2)
+        await shop.stop(*new)
+        await asyncio.sleep(20)
+        assert "forget-group g` on this node" in problems(keeper)
+        assert (web.forget_group("g"), keeper.forget_group("g")) == (1, 1)
+        await (await shop.publish(1)).kept_by("/node/keeper", group="g", copies=1)
+        await asyncio.sleep(10)
+        assert (shop.calls, problems(web), problems(keeper)) == ([0], "", "")
 
 
 @virtual

@@ -59,10 +59,11 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
-            # GROUP:WORKERS:TOPICS:PUBLISHERS. Choose the topics for good. Do not list
-            # publishers that declare the group themselves, because their failed jobs would be
-            # listed in two places, and could be retried in both. A patch that changes this value
-            # must repeat POD_NAMESPACE above it, because Kustomize moves patched variables first.
+            # GROUP:WORKERS:TOPICS:PUBLISHERS. The topics can change only while a keeper holds no
+            # job. Do not list publishers that declare the group themselves, because their failed
+            # jobs would be listed in two places, and could be retried in both. A patch that changes
+            # this value must repeat POD_NAMESPACE above it, because Kustomize moves patched
+            # variables first.
             - name: PLUMTREE_KEEP_FOR
               value: billing:/$(POD_NAMESPACE)/node/billing:charges:/$(POD_NAMESPACE)/node/web
             - name: PLUMTREE_STORAGE__ENABLED
