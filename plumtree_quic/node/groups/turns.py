@@ -44,6 +44,7 @@ class Turns:
 
     Attributes:
         waits_for: the replicas of the versions that have the turn.
+        is_relieved: whether this version is stopping, and another takes over its whole backlog.
     """
 
     _name: str
@@ -58,6 +59,7 @@ class Turns:
     _before_exchange: Callable[[], None]
     _wake: Callable[[], None]
     waits_for: tuple[NodeId, ...] = ()
+    is_relieved: bool = False
     _versions: dict[str, Version] = attrs.field(factory=dict)
     _hold: Hold | None = None
     # For each version, the task that calls it, and the replica that this task calls.
@@ -81,6 +83,7 @@ class Turns:
             handler for handler, each in self._versions.items() if not each.shares_topic
         )
         self._decide(now)
+        self._update_relief()
 
     def _decide(self, now: float) -> None:
         replica = self._replica
@@ -218,9 +221,21 @@ class Turns:
         """Whether one of the last replicas should stay for another version."""
         if not (self._versions and self._replica.is_group_stopping):
             return False
-        streams = self._replica.backlog.streams.items()
-        unkept = {key for key, each in streams if each.parcels.held and not self._is_kept(key)}
+        unkept = self._unkept_streams()
         return any(each.needs_more_time(unkept, now) for each in self._versions.values())
+
+    def _update_relief(self) -> None:
+        was_relieved = self.is_relieved
+        self.is_relieved = self._replica.is_group_stopping and any(
+            each.has_all_topics and each.stays_with(self._unkept_streams())
+            for each in self._versions.values()
+        )
+        if was_relieved and not self.is_relieved:
+            self._wake()
+
+    def _unkept_streams(self) -> set[Process]:
+        streams = self._replica.backlog.streams.items()
+        return {key for key, each in streams if each.parcels.held and not self._is_kept(key)}
 
     def close(self) -> None:
         """Stop all calls."""

@@ -10,7 +10,7 @@ replica polls one replica of every such version, as a keeper would, and follows 
 3. The oldest replica of the working version forwards the jobs that the other lacks. So does each
    replica of a version that is stopping.
 4. A stopping version leaves a job to another that holds it, and has said since that it stays. They
-   therefore never rely on each other.
+   therefore never rely on each other. Once that holds for its whole backlog, it starts no more.
 5. A waiting version does run the jobs that the working one cannot handle, if no disk keeps them.
    They would pile up in the memory of the processes that a rollback stops. See hold.py.
 """
@@ -81,6 +81,7 @@ class Version:
     Attributes:
         topics: its topics, once it has answered.
         shares_topic: false once it is known to have none of `own_topics`, or to reject this node.
+        has_all_topics: whether it is known to have all of them.
         is_working: whether any of its replicas works, as of the last answer.
         has_backlog: whether it has sent the jobs that this replica's version lacked.
     """
@@ -93,6 +94,7 @@ class Version:
     replicas: Mapping[Process, Advertiser] = attrs.field(factory=dict)
     topics: PatternTree[bool] | None = None
     shares_topic: bool = True
+    has_all_topics: bool = False
     is_working: bool = False
     has_backlog: bool = False
     _working: set[Process] = attrs.field(factory=set)
@@ -221,6 +223,10 @@ class Version:
             tree.find(each) if isinstance(each, Topic) else tree.overlaps(each)
             for each in self._own_topics
         )
+        self.has_all_topics = all(
+            tree.find(each) if isinstance(each, Topic) else tree.covers(each)
+            for each in self._own_topics
+        )
 
     def _on_progress(self, visit: _Visit, progress: Progress, now: float) -> None:
         stream = progress.stream
@@ -310,4 +316,9 @@ class Version:
             return bool(unkept) and not self._failed_at
         if now < visit.forwarded_at + LINGER_S:
             return True  # it has yet to ask which of the bundles' other jobs are finished
-        return bool(unkept) and not (visit.is_staying and unkept.isdisjoint(visit.lacking))
+        return bool(unkept) and not self.stays_with(unkept)
+
+    def stays_with(self, streams: set[Process]) -> bool:
+        """Whether it holds this stopping replica's jobs in these streams, and stays."""
+        visit = self._visit
+        return visit is not None and visit.is_staying and streams.isdisjoint(visit.lacking)

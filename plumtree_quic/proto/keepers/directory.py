@@ -210,9 +210,10 @@ class Directory:
     def _update_turns(self, changed: list[KeptGroup]) -> list[KeptGroup]:
         """Return the groups that take over from another version, and must hear of its results."""
         ended = {each.ledger for each in changed if not each.replicas}
+        served = {each.ledger: each for each in self.groups if each.replicas}
         successors = []
-        for group in (each for each in self.groups if each.replicas):
-            ledger = group.ledger
+        for ledger, group in served.items():
+            group.has_successor = not served.keys().isdisjoint(ledger.versions)
             if ledger.is_rolling_out and not self._has_other_version(ledger.handler):
                 ledger.is_rolling_out = False
                 ledger.is_changed = True

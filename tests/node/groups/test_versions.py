@@ -363,3 +363,17 @@ async def test_versions_that_share_no_topic_or_are_plain_do_not_take_turns(chang
         assert len(new.handled) == 3
         assert "is split" in problems(old.node)
         assert len(logged(caplog, "group.split")) == 2
+
+
+@virtual
+async def test_last_old_worker_finishes_only_its_running_call_and_raises_no_alarm(caplog):
+    config = attrs.evolve(LAN, shutdown_timeout=60.0)
+    async with open_shop(config=config, call_s=15.0, concurrency=1) as shop:
+        await shop.open()
+        old = await shop.add(1)
+        await shop.add(1, topic=BOTH, concurrency=200)
+        await shop.publish(5)
+        async with traffic(shop):
+            await shop.stop(*old)
+        await assert_each_ran_once(shop, 20)
+        assert (count(old), warnings(caplog)) == (1, [])
