@@ -74,8 +74,8 @@ async def test_live_page_shows_failed_jobs(pki, tmp_path):
         await server.start()
         await fail_jobs(node, 2)
         await tab.show(f"http://{server.address}/", width=360)
-        await tab.wait_for("byId('subscribers').innerText.includes('2 failed jobs to retry')")
-        assert (await tab.value("byId('subscribers').innerText")).startswith("durable group g")
+        await tab.wait_for("document.querySelector('#jobs td:nth-child(3)')?.innerText === '2'")
+        assert (await tab.value("document.querySelector('#jobs td').innerText")).startswith("g\n")
         await server.close()
 
 

@@ -101,9 +101,10 @@ async def watch_health(node: Node, events: Events) -> None:
 async def state_of(node: Node, role: dict) -> dict:
     if "keep_for" not in role:
         return {"pending": node.stats().get("outbox_undeclared_bytes", 0)}
+    pending = await node.pending(GROUP)  # first, or a job that fails meanwhile is in neither list
     failed = await node.read_jobs(GROUP, [each.id for each in await node.failed(GROUP)])
     jobs = [each.payload.decode() for each in failed]
-    return {"pending": len(await node.pending(GROUP)), "failed": jobs}
+    return {"pending": len(pending), "failed": jobs}
 
 
 async def main(name: str, role: dict, seeds: list[str]) -> None:

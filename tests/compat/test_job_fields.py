@@ -44,12 +44,21 @@ def without_new_fields():
     return {
         "offer": attrs.evolve(EXAMPLES["offer"], is_stopping=False),
         "answer": attrs.evolve(
-            answer, progress=old_progress(answer.progress), shape=shape, idle_s=None, waits_for=()
+            answer,
+            progress=old_progress(answer.progress),
+            shape=shape,
+            idle_s=None,
+            waits_for=(),
+            is_waiting=False,
+            has_more=False,
         ),
         "claim": old_progress(EXAMPLES["claim"]),
         "report": attrs.evolve(EXAMPLES["report"], dead_lettered=()),
         "page": page._replace(rows=tuple(each._replace(dead_lettered=()) for each in page.rows)),
-        "ledger": (attrs.evolve(ledger, shape=shape, seen_at=0, begins_at=0), SETS[:2]),
+        "ledger": (
+            attrs.evolve(ledger, shape=shape, seen_at=0, begins_at=0, is_rolling_out=False),
+            SETS[:2],
+        ),
         "declared": (declaration, SETS[:6]),
     }
 

@@ -63,10 +63,11 @@ async def test_new_worker_bills_what_a_restarted_keeper_kept_for_another_publish
 
         cluster.set_dns({"keeper": [keeper.address]})
         keeper = cluster.start(keeper.name, keeper.address, "keeper")
-        await keeper.wait_ready()
+        await until(socket_path(keeper.state_dir).exists)
         await until(lambda: billing_at(keeper) == [(0, 1)])
+        # It has confirmed no job and met no other keeper, so it is unready until it has a member.
         worker = cluster.start("billing-6d5f-2", f"{NETWORK}.96", "billing")
-        await worker.wait_ready()
+        await asyncio.gather(keeper.wait_ready(), worker.wait_ready())
         await until(lambda: worker.has_logged("billed b'coffee'"))
         await until(lambda: billing_at(keeper) == [(1, 0)])
         assert not worker.has_logged("billed b'tea'")

@@ -98,7 +98,7 @@ class ProvenanceLog:
                 readers=audience_for(original, job.topic, policy),
                 workers=readers_among(replicas, current),
                 own=self._driver.node_id,
-                members=(each.node_id for each in self._driver.core.table),
+                members=(each.node_id for each in self._driver.members),
             )
             original = Provenance(job.topic, audience)
         provenance = _check(policy, original, job.topic)

@@ -356,8 +356,10 @@ async def test_unknown_group_or_id_changes_nothing():
         for call in (web.retry_failed, web.discard_failed):
             with pytest.raises(ConfigError, match="knows no durable group"):
                 await call("other")
-            for bad in (handled, "nonsense", f"{str(failed)[:-1]}²", ""):
-                with pytest.raises(ConfigError, match="not a failed job"):
+            with pytest.raises(ConfigError, match="not a failed job"):
+                await call("g", [failed, handled])
+            for bad in ("nonsense", f"{str(failed)[:-1]}²", ""):
+                with pytest.raises(ConfigError, match="not a message ID"):
                     await call("g", [failed, bad])
             with pytest.raises(ConfigError, match="list of message IDs"):
                 await call("g", str(failed))

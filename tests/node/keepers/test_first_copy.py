@@ -191,6 +191,18 @@ async def test_first_or_last_keeper_is_ready_alone():
 
 
 @virtual
+async def test_only_keeper_is_ready_alone_once_it_has_had_jobs():
+    async with cluster(0) as net:
+        vault = await Vault(net).open_all("a")
+        await (await vault.publish(1)).kept_by(KEEPER, group="g", copies=1)
+        await vault.keepers["a"].leave()
+        net.partition("keeper#a")
+        keeper = await vault.keeper("a")
+        await asyncio.sleep(STARTUP_UNREADY_S + 10)
+        assert keeper.readiness() == ()
+
+
+@virtual
 async def test_only_keepers_of_the_same_group_and_identity_are_awaited():
     async with cluster(0) as net:
         await net.node("keeper#idle").start()
