@@ -12,7 +12,7 @@ from functools import partial
 
 from plumtree_quic.api.failures import Failures
 from plumtree_quic.api.message import Message
-from plumtree_quic.api.retries import DEAD_LETTER_TIMEOUT_S, Retrier
+from plumtree_quic.api.retries import DEAD_LETTER_TIMEOUT_S, Pause, Retrier
 from plumtree_quic.api.time_limit import with_timeout
 from plumtree_quic.client import calls
 from plumtree_quic.client.protocol.reports import ReportSource
@@ -222,22 +222,22 @@ class SubscriberThread:
         """See `retries.Caller`."""
         return self._call(self._invoke, message)
 
-    async def pause(self, seconds: float) -> bool:
+    async def pause(self, seconds: float) -> Pause:
         """See `retries.Caller`. Suspends for a fork, so that the thread can exit."""
         driver = self._connection.driver
         worker = _current_worker()
         until = time.monotonic() + seconds
 
-        async def sleep() -> bool:
+        async def sleep() -> Pause:
             while time.monotonic() < until:
                 await driver.wait({}, until)
-            return True
+            return Pause.DUE
 
         while not worker.is_stopped():
             with contextlib.suppress(Interrupted):
                 return driver.run(sleep(), worker.is_interrupted)
             await _suspend()
-        return False
+        return Pause.STOPPED
 
     async def publish(self, message: Message, topic: str, headers: dict[str, str]) -> None:
         """See `retries.Caller`."""

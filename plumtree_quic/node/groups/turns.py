@@ -112,7 +112,7 @@ class Turns:
         if hold is None:
             is_current = not ahead
         else:
-            backlog_count = len(self._replica.backlog.entries)
+            backlog_count = self._replica.backlog.count
             is_current = hold.ahead == ahead and not hold.has_expired(backlog_count, now)
         if not is_current:
             hold = Hold(ahead, self._outlives_publisher, self._is_keyed, now) if ahead else None

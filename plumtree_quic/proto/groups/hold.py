@@ -33,7 +33,7 @@ class Hold:
 
     def must_wait(self, entry: Entry) -> bool:
         """Whether a job may not start. Later ones with its key then wait too."""
-        if entry.is_done or entry.key in self._waiting_keys:
+        if entry.is_done or entry.is_asleep or entry.key in self._waiting_keys:
             return True
         if entry.stream not in self._is_on_disk:
             self._is_on_disk[entry.stream] = self._outlives_publisher(entry.stream)

@@ -13,6 +13,8 @@ from plumtree_quic.messages.groups import Process
 
 # How many different messages must fail, without a success in between.
 MAX_FAILURES = 3
+# How many calls in a row must fail before a replica leaves its retries to busy ones.
+MAX_STREAK = 2
 # The delay before a probe doubles with each one.
 FIRST_DELAY_S = 5.0
 MAX_DELAY_S = 60.0
@@ -28,31 +30,39 @@ class Probation:
     _delay_s: float = FIRST_DELAY_S
     _probe_at: float = inf
     _probe: Job | None = None
+    _streak: int = 0
 
     @property
-    def _is_active(self) -> bool:
+    def is_active(self) -> bool:
+        """Whether the replica borrows only probes."""
         return len(self._failed) >= MAX_FAILURES
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether its last calls have failed, even if they were for one message."""
+        return self._streak >= MAX_STREAK
 
     def allowance(self, free_slots: int, now: float) -> int:
         """Return how many of its free slots the replica may fill with borrowed messages."""
-        if not self._is_active:
+        if not self.is_active:
             return free_slots
         return min(free_slots, 1) if now >= self._probe_at else 0
 
     def on_borrowed(self, job: Job, now: float) -> None:
         """Note a loan. A probe can hang or be canceled, so the next one does not wait for it."""
-        if self._is_active:
+        if self.is_active:
             self._probe = job
             self._delay_s = min(MAX_DELAY_S, 2 * self._delay_s)
             self._probe_at = now + self._delay_s
 
     def on_attempt(self, job: Job, now: float, *, has_failed: bool) -> None:
         """Note the outcome of a call."""
+        self._streak = self._streak + 1 if has_failed else 0
         if not has_failed:
             self._failed.clear()
             self._delay_s = FIRST_DELAY_S
             self._probe = None
-        elif not self._is_active:
+        elif not self.is_active:
             self._failed.add(job)
             self._probe_at = now + self._delay_s
         elif job == self._probe:
