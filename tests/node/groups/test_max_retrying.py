@@ -210,7 +210,7 @@ async def test_another_replica_takes_over_the_retrying_jobs(ending):
         await asyncio.sleep(20.0)
         other = await start(net, "w#2")
         await asyncio.sleep(2.0)
-        assert not other.started
+        assert not other.started  # it has no retries, so it is not lent any
         if ending == "crash":
             net.crash(failing.node)
         else:
