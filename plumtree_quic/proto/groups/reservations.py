@@ -16,7 +16,7 @@ import attrs
 from plumtree_quic import structs
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.messages.groups import Positions, Process
-from plumtree_quic.proto.groups.backlog import Entry
+from plumtree_quic.proto.groups.backlog import Entry, move_delayed
 
 # The longest that FIFO order looks for a publisher's earlier processes (RECONNECT_WINDOW_S).
 MAX_RESERVATION_S = 5.0
@@ -125,4 +125,4 @@ def in_publishing_order(entries: Iterable[Entry]) -> Iterator[Entry]:
     """Like `Backlog.in_publishing_order`, for some of its messages."""
     by_position = sorted(entries, key=attrgetter("stream", "seq"))
     by_origin = [list(each) for _, each in groupby(by_position, lambda entry: entry.stream[0])]
-    return heapq.merge(*by_origin, key=attrgetter("sent_at"))
+    return move_delayed(heapq.merge(*by_origin, key=attrgetter("sent_at")), by_position)

@@ -90,6 +90,22 @@ async def test_delayed_job_joins_the_order_of_its_key_when_it_is_due():
         assert worker.handled == [*early, late, *last]
 
 
+@virtual
+async def test_jobs_of_a_key_that_came_due_without_a_worker_run_in_order_of_their_times():
+    async with cluster(1) as net:
+        await (await start(net, "w#1", key=one_key)).stop()
+        calls = Calls(net[0])
+        last, second = await calls.send([20, 10])
+        await asyncio.sleep(5.0)
+        (first,) = await calls.send([0])
+        await asyncio.sleep(10.0)
+        (third,) = await calls.send([0])
+        await asyncio.sleep(10.0)
+        worker = await start(net, "w#2", key=one_key)
+        await asyncio.sleep(5.0)
+        assert worker.handled == [first, second, third, last]
+
+
 @pytest.mark.parametrize("text", ["", "soon", "-5", "1e15", "9" * 16, "1750000000.5"])
 @virtual
 async def test_other_values_of_the_header_are_no_delay(text):
