@@ -100,6 +100,8 @@ class Blackouts:
         await self._publish_everywhere(5)
         blackout = await self.begin(is_graceful=not self._crashes())
         await self._publish_everywhere(10)
+        if "delays" in self._plan:
+            await self._publish_everywhere(1, delay_s=down_s + 60.0)
         await asyncio.sleep(10.0)
         processes = list(deployment.nodes)
         steady = [each for each in processes if each.name in (HUB, WITNESS)]
@@ -119,9 +121,9 @@ class Blackouts:
         await asyncio.sleep(rng.choice((1.0, 12.0)))
         await self.end(blackout)
 
-    async def _publish_everywhere(self, count):
+    async def _publish_everywhere(self, count, **traits):
         publishers = self._deployment.serving("api")
-        await gather([self._workload.burst(each, count, 0.05) for each in publishers])
+        await gather([self._workload.burst(each, count, 0.05, **traits) for each in publishers])
 
     async def scale_in(self):
         """End an instance that has jobs. Its sibling may crash while it adopts them."""

@@ -38,6 +38,9 @@
     An empty keeper refills, and in the end all keepers are empty (replacements.py). One hung disk
     blocks no `broadcast` for over 8 s, and its keeper catches up within a minute of recovering
     (hung_disks.py).
+11. A delayed job never starts before it is due, and `retry_for` keeps its intervals (delays.py).
+    Rules 1 and 4 then treat the job as newly published, and rule 5 holds while it sleeps. A broken
+    replica fails no job while a healthy one is in reach (breakdowns.py). There is no exemption.
 
 A group need not run or list a job that a call of `cancel_pending` has named, whatever came of the
 call. Once that has returned, the job starts no call after 5 s (promise.py), and is not reported as
@@ -54,6 +57,7 @@ import attrs
 from tests.soak.system import (
     backlogs,
     copies,
+    delays,
     events,
     finished,
     keepers,
@@ -102,7 +106,7 @@ def stranded_job(history, sample):
             is_keeper = sent.publisher.name == name
         # A keeper has a job only once it is on its disk.
         hangs = events.hangs_of(history, [sample.process])
-        held_at = max([sent.accepted_at, *(at.ended_at for at in hangs if at.began_at < sample.at)])
+        held_at = max([sent.queued_by, *(at.ended_at for at in hangs if at.began_at < sample.at)])
         if (
             is_keeper
             and sample.process in keepers.processes_of(history, name, sent)
@@ -233,6 +237,9 @@ CHECKS = (
     copies.check_publisher_health,
     copies.check_kept_by,
     copies.check_hung_disks,
+    delays.check_delays,
+    delays.check_long_retries,
+    delays.check_broken_replicas,
     order.check_once,
     order.check_no_duplicates,
     order.check_exclusion,
@@ -262,6 +269,8 @@ RESTART_CHECKS = (
     promise.check_listed,
     copies.check_confirmed,
     copies.check_kept_by,
+    delays.check_delays,
+    delays.check_long_retries,
     order.check_once,
     waits.check_slots,
     check_health,

@@ -22,6 +22,8 @@ START_GAPS_S = (0.01, 0.01, 0.5, 4.0, 12.0)
 MAX_ABSENCE_S = 60.0
 # Covers an adoption, and the time for which `on_loss` is throttled.
 UPTIME_S = 15.0
+# About as long as the nodes take to stop and to start.
+LATE_DELAY_S = 70.0
 
 
 class ClusterRestarts:
@@ -58,7 +60,7 @@ class ClusterRestarts:
         # The jobs must outlast both restarts, with all of their gaps.
         is_lasting = plan.work_retention_s("api-1") > 3 * plan.store_retention_s + 3_600.0
         if (is_lasting and plan.has_store("api-1")) or "copies" in plan:
-            await self._leave_jobs_pending()
+            await self._leave_jobs_pending(down_s)
         await self._stop(deployment.nodes)
         self._record_stop(restart)
         deployment.is_up.clear()
@@ -86,12 +88,12 @@ class ClusterRestarts:
         rng.shuffle(names)
         return names
 
-    async def _publish(self, count, work_s=0.01):
-        traits = {"work_s": work_s, "failures": 0, "is_buggy": False}
+    async def _publish(self, count, work_s=0.01, delay_s=0.0):
+        traits = {"work_s": work_s, "delay_s": delay_s, "failures": 0, "is_buggy": False}
         publishers = self._deployment.serving("api")
         await gather([self._workload.burst(each, count, 0.05, **traits) for each in publishers])
 
-    async def _leave_jobs_pending(self):
+    async def _leave_jobs_pending(self, down_s):
         """Publish jobs that find no replica, or slow ones. A publisher may miss them."""
         deployment, rng = self._deployment, self._rng
         publishers = deployment.serving("api")
@@ -100,6 +102,9 @@ class ClusterRestarts:
         if rng.random() < 0.6:
             await self._stop(deployment.serving("worker"))
         await self._publish(8, work_s=1.0)
+        if "delays" in self._plan:  # due while all nodes are down, and after they have returned
+            await self._publish(1, delay_s=15.0)
+            await self._publish(1, delay_s=down_s + LATE_DELAY_S)
         await asyncio.sleep(2.0)  # so that the other subscribers have them
 
     async def _stop(self, processes):

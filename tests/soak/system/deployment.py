@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import time
 from functools import partial
 from pathlib import Path
 
@@ -109,6 +110,7 @@ class Deployment:
         self.before_end = []
         self._loop = asyncio.get_running_loop()
         self._began_at = self._loop.time()
+        self._began_at_s = time.time()
         self._replica_numbers = itertools.count(1)
         self._addresses = {}
         self._tasks = []
@@ -126,6 +128,10 @@ class Deployment:
 
     def now(self):
         return self._loop.time() - self._began_at
+
+    def time_of(self, unix_ms):
+        """Convert a Unix time. The result is a little early, so that rounding cannot exceed it."""
+        return unix_ms / 1000 - self._began_at_s - 1e-6
 
     def log(self, text):
         self.history.timeline.append((self.now(), text))

@@ -322,7 +322,7 @@ def failed_until_shutdown(history, receivers, sent):
 def dead_letter_did_not_spread(history, receivers, sent):
     """The last attempt failed, and a fault kept the dead letter from the witness."""
     for call in history.calls_of(receivers[0].consumer, sent):
-        if call.outcome == "failed" and call.attempt > history.plan.retries:
+        if call.outcome == "failed" and history.is_last(call, call.ended_at):
             letter = attrs.evolve(sent, publisher=call.process, id=None, size=0)
             letter.began_at = letter.accepted_at = call.ended_at
             witness = history.processes_of(WITNESS)
@@ -804,15 +804,10 @@ def relayed_by_a_node_catching_up(history, first, second):
 # --- a later job of a key starts first ------------------------------------------------------------
 
 
-def _is_ordered_by_publisher(history, done, overtaker):
-    is_same_publisher = done.sent.publisher.name == overtaker.sent.publisher.name
-    return "fifo" in history.plan and is_same_publisher
-
-
 @excuses("overtaken")
 def not_arrived_yet(history, done, overtaker):
     """Without consensus, no replica can wait for another publisher's job that it cannot see."""
-    if _is_ordered_by_publisher(history, done, overtaker):
+    if history.is_in_fifo_order(done.sent, overtaker.sent):
         return
     replicas = history.processes_of(GROUP)
     sent, later = done.sent, overtaker.sent
@@ -825,17 +820,17 @@ def not_arrived_yet(history, done, overtaker):
             for replica in replicas
             if replica.ready_at <= each.began_at and each.number in replica.arrivals
         ]
-        if max(arrivals, default=-inf) >= later.began_at:
+        if max(arrivals, default=-inf) >= later.queued_from:
             yield Event("transit", [each.publisher.name], each.began_at, max(arrivals))
     others = [each for each in history.processes if each.name != sent.publisher.name]
-    if all(each.arrivals.get(sent.number, inf) >= later.began_at for each in others):
+    if all(each.arrivals.get(sent.number, inf) >= later.queued_from for each in others):
         crashes = events.crashes_of([sent.publisher])  # only its store had the job
         yield from (each for each in crashes if each.began_at < later.began_at)
     # Each publisher's messages catch up separately.
     due_at, outages = events.due_at(history, sent, replicas)
-    yield from (outage for outage in outages if outage.is_fault and later.began_at < due_at)
+    yield from (outage for outage in outages if outage.is_fault and later.queued_from < due_at)
     for use in uses("stream blocked", history, replicas, sent):
-        if later.began_at < use.event.ended_at:
+        if later.queued_from < use.event.ended_at:
             yield use.event
 
 
@@ -853,7 +848,7 @@ def _predecessors(history, sent):
 @excuses("overtaken")
 def fifo_looked_for_earlier_process(history, done, overtaker):
     """After a start, FIFO holds back a publisher for up to 5 s if a neighbor is unresponsive."""
-    if "fifo" not in history.plan or _is_ordered_by_publisher(history, done, overtaker):
+    if "fifo" not in history.plan or history.is_in_fifo_order(done.sent, overtaker.sent):
         return
     faults = events.partitions_of(history, history.processes)
     for crash in events.crashes_of(history.processes):

@@ -10,7 +10,7 @@ import attrs
 from plumtree_quic import MessageId
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages.keys import KeyRef
-from tests.soak.system.plan import Plan
+from tests.soak.system.plan import RETRY_FOR_S, Plan
 
 GROUP = "billing"
 # The member that no fault touches. It reads all topics, and so shows which messages have spread.
@@ -115,6 +115,9 @@ class Sent:
         is_buggy: whether every attempt of a replica raises. Other subscribers can handle it.
         original: the message that `retry_failed` has published again as this one.
         refused_at: when `broadcast` raised `OutboxFull`.
+        due_ms: its header `job.due`, or 0. `due_at` is the same time.
+        signed_at: the time in its signature.
+        fails_for_s: until this long after `ages_from`, every attempt of a replica raises.
     """
 
     number: int
@@ -132,16 +135,40 @@ class Sent:
     is_buggy: bool = False
     original: "Sent | None" = None
     refused_at: float = inf
+    due_ms: int = 0
+    due_at: float = -inf
+    signed_at: float = inf
+    fails_for_s: float = 0.0
 
     def __str__(self):
+        due = f", due at {self.due_at:.3f}" if self.due_ms else ""
         return (
             f"message {self.number} ({self.topic}, key {self.key}, {self.size} B, "
-            f"seq {self.id and self.id.seq} of {self.publisher.name} at {self.began_at:.3f})"
+            f"seq {self.id and self.id.seq} of {self.publisher.name} at {self.began_at:.3f}{due})"
         )
 
     @property
     def is_job(self):
         return self.topic.startswith("orders.")
+
+    @property
+    def queued_from(self):
+        """The earliest time at which it can take its place in the group's order."""
+        return max(self.began_at, self.due_at)
+
+    @property
+    def queued_by(self):
+        """When it is both accepted and due."""
+        return max(self.accepted_at, self.due_at)
+
+    @property
+    def ages_from(self):
+        """When its `retry_for` begins."""
+        return max(self.signed_at, self.due_at)
+
+    @property
+    def retries_end_at(self):
+        return self.ages_from + RETRY_FOR_S
 
     @property
     def position(self):
@@ -154,6 +181,10 @@ class Call:
     """One attempt at a message. `outcome` is "ok", "failed", "refused" or "cancelled".
 
     A call is refused if it could not publish its result, because its node was stopping.
+
+    Attributes:
+        is_broken: whether it failed because its replica was broken.
+        released_at: when its replica gave up the job's slot, and left the next attempt to any.
     """
 
     sent: Sent
@@ -164,6 +195,8 @@ class Call:
     attempt: int = 1
     is_redelivered: bool = False
     acked_at: float = inf
+    is_broken: bool = False
+    released_at: float = inf
     index: int = attrs.field(factory=itertools.count().__next__)  # orders simultaneous calls
 
     def __str__(self):
@@ -444,9 +477,19 @@ class History:
         calls = self.calls_of(GROUP, sent)
         return [call for call in calls if call.outcome == "failed" and self.is_final(call)]
 
+    def is_in_fifo_order(self, earlier, later):
+        """Whether FIFO puts one job before another. A delayed one has left that order."""
+        is_same_publisher = earlier.publisher.name == later.publisher.name
+        is_earlier = is_same_publisher and earlier.position < later.position
+        return "fifo" in self.plan and is_earlier and not earlier.due_ms
+
     def is_final(self, call):
         """Whether a call completes its message: it returned, or its last attempt raised."""
-        is_last = call.attempt > self.plan.retries or call.process.name == "reader-1"
-        return call.outcome == "ok" or (
-            call.outcome == "failed" and is_last and call.ended_at < call.process.stopping_at
-        )
+        has_failed = call.outcome == "failed" and call.ended_at < call.process.stopping_at
+        return call.outcome == "ok" or (has_failed and self.is_last(call, call.ended_at))
+
+    def is_last(self, call, ended_at):
+        """Whether a call has no retry left, if it fails at this time."""
+        if "retry_for" in self.plan and call.process.role == "worker":
+            return ended_at >= call.sent.retries_end_at
+        return call.attempt > self.plan.retries or call.process.name == "reader-1"

@@ -89,7 +89,12 @@ def check_key_order(history):
 
 
 def required_order(history, earlier, later):
-    """Return the invariant that puts `earlier` before `later`, if there is one."""
-    if "fifo" in history.plan and earlier.publisher.name == later.publisher.name:
-        return "FIFO order" if earlier.position < later.position else None
-    return "key order" if earlier.accepted_at + KEY_ORDER_S <= later.began_at else None
+    """Return the invariant that puts `earlier` before `later`, if there is one.
+
+    A delayed job counts as published when it is due.
+    """
+    if history.is_in_fifo_order(earlier, later):
+        return "FIFO order"
+    if history.is_in_fifo_order(later, earlier):
+        return None
+    return "key order" if earlier.queued_by + KEY_ORDER_S <= later.queued_from else None

@@ -18,6 +18,7 @@ SLOW_TRAFFIC = 128_000  # bytes per second, while a member is slow
 # Publishers leave a member behind if it receives less than 16 kB/s.
 SLOW_DOWNLINKS = (SLOW_TRAFFIC // 2, SLOW_TRAFFIC // 6, SLOW_TRAFFIC // 16)
 RETRIES = 2
+RETRY_FOR_S = 30.0
 MAX_RETRYING = (1, 3, 20)
 MAX_SLOW_CALL_S = 4.0  # leaves a slow replica time to finish its calls when it stops
 READER_CONCURRENCY = 10
@@ -213,7 +214,23 @@ READER_FEATURES = {
         excludes=("outages", "old_backlog"),  # a cache that is shorter than a stop; no readers
     ),
 }
-DEPENDENT_FEATURES = DURABLE_FEATURES | REPLICA_FEATURES | READER_FEATURES
+# So do these.
+JOB_FEATURES = {
+    "delays": Feature(0.85, "jobs that are due after up to 150 s, or a day", needs=("groups",)),
+    "retry_for": Feature(
+        0.8,
+        "the group passes retry_for, and jobs fail for a while",
+        needs=("durable",),
+        excludes=("keys", "retries"),
+    ),
+    "broken_worker": Feature(
+        0.9,
+        "the calls of one replica fail for a while",
+        needs=("groups",),
+        excludes=("keys",),  # such retries never move
+    ),
+}
+DEPENDENT_FEATURES = DURABLE_FEATURES | REPLICA_FEATURES | READER_FEATURES | JOB_FEATURES
 FEATURES |= DEPENDENT_FEATURES
 # The features that break an assumption of rule 1; see checks.py.
 FAULTS = (
@@ -270,7 +287,8 @@ class Plan:
 
     @property
     def retries(self):
-        return RETRIES if "retries" in self else 0
+        needs_retries = "broken_worker" in self and "retry_for" not in self
+        return RETRIES if "retries" in self or needs_retries else 0
 
     @cached_property
     def max_retrying(self):

@@ -13,6 +13,7 @@ from tests.rigs.virtual_time import START_TIME
 from tests.soak.system import checks, copies, finished, losses, promise, renewal
 from tests.soak.system.backlogs import Backlogs
 from tests.soak.system.blackouts import Blackouts
+from tests.soak.system.breakdowns import Breakdowns
 from tests.soak.system.cluster_restarts import ClusterRestarts
 from tests.soak.system.deployment import Deployment
 from tests.soak.system.failed_jobs import Operator
@@ -71,6 +72,7 @@ class System:
         self.blackouts = Blackouts(self.deployment, self.workload)
         self.backlogs = Backlogs(self.deployment, self.workload, self.faults)
         self.overload = Overload(self.deployment, self.workload)
+        self.breakdowns = Breakdowns(self.deployment, self.workload)
         self.operator = Operator(self.deployment)
         self.canceler = Canceler(self.deployment)
         self.replacements = Replacements(
@@ -129,6 +131,9 @@ class System:
         self.workload.max_work_s = 0.05  # idle nodes cost CPU time too
         for publisher in deployment.serving("api"):  # only a later message reveals a gap
             await self.workload.publish(publisher, topic="news", size=20)
+            if "delays" in self.plan:  # it still sleeps when health is sampled
+                delay_s = OBSERVATION_S + 1.0
+                await self.workload.publish(publisher, delay_s=delay_s, size=20)
         checks_of_maps = (each.check() for each in self.maps)
         handled = self._until_handled(
             (losses.check_delivery, promise.check_kept, copies.check_confirmed)
@@ -186,6 +191,8 @@ async def random_script(system):
         background.append(deployment.spawn(system.faults.ask_for_keys()))
     background += [deployment.spawn(each.write()) for each in system.maps]
     overload = system.overload.start()
+    if "broken_worker" in plan:
+        overload.append(deployment.spawn(system.breakdowns.inject()))
     async with system.workload.traffic():
         if "copies" in plan:
             parts = [system.faults, system.blackouts, system.replacements]
@@ -271,6 +278,7 @@ def count(history):
     counts["adoptions"] = len(history.adoptions)
     for name in ("lent", "borrowed"):
         counts[name] = sum(process.job_counts[name] for process in history.processes)
+    counts["delayed"] = sum(bool(sent.due_ms) for sent in history.sent)
     counts["rested"] = len(history.rested)
     listed = {each.sent for each in history.resolutions}
     for consumer in history.consumers():

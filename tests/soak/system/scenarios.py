@@ -582,6 +582,29 @@ async def everything_restarts(system):
     await system.workload.burst(system.deployment.process(INSTANCES[1]), 10)
 
 
+# --- jobs that wait for a time, and retries that move ---------------------------------------------
+
+
+@scenario("delays durable keys fifo private", **SMALL_SHOP | {"keys": 2})
+async def overdue_jobs(system):
+    """Delayed jobs span a deploy, and become due in reverse order while no replica runs."""
+    publisher = system.deployment.process("api-1")
+    for delay_s in (40.0, 16.0, 14.0, 12.0, 2.0, 0.0):
+        await system.workload.burst(publisher, 3, delay_s=delay_s)
+    await system.faults.roll()
+    await asyncio.sleep(3.0)
+    blackout = await system.blackouts.begin(is_graceful=True)
+    await asyncio.sleep(15.0)
+    await system.blackouts.end(blackout)
+
+
+@scenario("broken_worker groups", **SMALL_SHOP | {"replicas": 2})
+async def broken_worker(system):
+    """The calls of one of two replicas fail for 45 s."""
+    await asyncio.sleep(SPREAD_S)
+    await system.breakdowns.break_down(system.deployment.process("worker#1"), 45.0)
+
+
 # --- keepers that confirm jobs --------------------------------------------------------------------
 
 

@@ -4,7 +4,9 @@ A message waits while its key is free and its consumer has a free slot. A group 
 one replica, so the slots that count are those of that owner, even if it ends up lending the job.
 Before the owner was ready, they are those of every replica.
 
-A job that waits for a retry holds its slot, except for `max_retrying` of them on each replica.
+A job that waits for a retry holds its slot, except for `max_retrying` of them on each replica. It
+gives the slot up when its retry moves, or sleeps with `retry_for`, and then waits like a new job.
+A job that sleeps begins to wait when it is due.
 """
 
 import itertools
@@ -13,6 +15,7 @@ from math import inf
 
 import attrs
 
+from tests.soak.system.delays import retry_period
 from tests.soak.system.exemptions import Finding, uses
 from tests.soak.system.history import GROUP, WITNESS, Process, Sent
 from tests.soak.system.losses import owed_to
@@ -23,13 +26,14 @@ MAX_WAIT_S = 15.0
 
 @attrs.define
 class Turn:
-    """The time for which a message holds its key, through all of its attempts."""
+    """The time for which a message holds its key, through its attempts on one node."""
 
     sent: Sent
     process: Process
     started_at: float
     ended_at: float
     is_repeat: bool
+    due_at: float
 
 
 def check_waits(history):
@@ -44,7 +48,7 @@ def check_waits(history):
         for turn in turns:
             sent, process = turn.sent, turn.process
             key = sent.key if is_keyed else sent.number
-            since = max(sent.accepted_at, freed_at[key])
+            since = max(sent.accepted_at, turn.due_at, freed_at[key])
             freed_at[key] = max(freed_at[key], turn.ended_at)
             if turn.is_repeat or sent not in owed or turn.started_at - since <= MAX_WAIT_S:
                 continue
@@ -113,13 +117,20 @@ def turns_of(history, consumer):
     for calls in history.calls[consumer].values():
         latest = {}
         is_done = False
+        due_at = calls[0].sent.due_at if consumer == GROUP else -inf
         for call in calls:
             if call.attempt > 1 and call.process in latest:
                 latest[call.process].ended_at = call.ended_at
             else:
-                turn = Turn(call.sent, call.process, call.started_at, call.ended_at, is_done)
+                turn = Turn(
+                    call.sent, call.process, call.started_at, call.ended_at, is_done, due_at
+                )
                 latest[call.process] = turn
                 turns.append(turn)
+            if call.released_at < inf:
+                latest.pop(call.process).ended_at = call.released_at
+                if "retry_for" in history.plan:
+                    due_at = retry_period(call)[1]
             is_done = is_done or history.is_final(call)
     return sorted(turns, key=lambda turn: turn.started_at)
 

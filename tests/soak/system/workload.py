@@ -30,11 +30,15 @@ from plumtree_quic import (
     PlumtreeError,
     wire,
 )
+from plumtree_quic.driver.clocks import wall_ms
+from plumtree_quic.messages.delays import DUE_HEADER
 from plumtree_quic.node.rpc.routing import Router
+from plumtree_quic.proto.groups.replica import Replica
 from plumtree_quic.proto.groups.schedule import Schedule
 from plumtree_quic.proto.keepers.kept_group import DROPPED
 from tests.rigs import inside
 from tests.soak.system import copies
+from tests.soak.system.breakdowns import could_have_moved
 from tests.soak.system.history import ALWAYS, GROUP, Call, Confirmation, Request, Sent
 from tests.soak.system.pauses import owned_by
 from tests.soak.system.plan import (
@@ -46,6 +50,7 @@ from tests.soak.system.plan import (
     LARGE_BYTES,
     MAX_SLOW_CALL_S,
     READER_CONCURRENCY,
+    RETRY_FOR_S,
 )
 from tests.soak.system.policies import DEAD_LETTERS, PRIVATE_TOPICS, PUBLIC_TOPIC
 from tests.soak.system.sites import serves_requests
@@ -60,6 +65,10 @@ DOOMED_SHARE = 0.02
 BUGGY_SHARE = 0.06
 REFAILING_SHARE = 0.25  # of the retries of a failed job
 CONFIRMED_SHARE = 0.3
+DELAYED_SHARE = 0.15
+# From less than a hand-over takes, to more than caches and short-lived stores retain a message.
+DELAYS_S = (0.1, 2.0, 8.0, 20.0, 60.0, 150.0)
+AILING_SHARE = 0.15  # of the jobs, which fail for a while with "retry_for"
 OTHER_GROUP = "shipping"
 REPLICAS = "/node/worker*"
 PUBLISHERS = ("/node/api*", f"/node/{BATCH}*")
@@ -94,6 +103,7 @@ class Workload:
         work_s: the average duration of a replica's call, for messages published from now on.
         max_work_s: limits the calls that start from now on.
         slow_readers: how long a reader takes for each message, by its name.
+        broken_name: the replica whose calls fail, if there is one.
         database: the replicas' calls wait while this is cleared.
     """
 
@@ -104,12 +114,15 @@ class Workload:
         self._rng = self._plan.rng("workload")
         self._receipt_rng = self._plan.rng("receipts")
         self._resting_rng = self._plan.rng("resting")
+        self._delay_rng = self._plan.rng("delays")
+        self._ailing_rng = self._plan.rng("ailing")
         self._call_factors = itertools.cycle(self._plan.call_factors)
         self._now = deployment.now
         self._unsigned = {}  # the rest of each batch, by its first number
         self.work_s = self._plan.work_s
         self.max_work_s = inf
         self.slow_readers = {}
+        self.broken_name = None
         self.publishes_results = "results" in self._plan
         self.database = asyncio.Event()
         self.database.set()
@@ -126,7 +139,10 @@ class Workload:
     # --- publishing -------------------------------------------------------------------------------
 
     async def publish(self, process, *, topic=None, key=None, **traits):
-        """Publish one message, with random values for the fields of `Sent` that are not given."""
+        """Publish one message, with random values for the fields of `Sent` that are not given.
+
+        `delay_s` sets its due time.
+        """
         await self._deployment.until_resumed(process)
         sent = self._record_message(process, topic, key, **traits)
         await self._broadcast(process, [sent])
@@ -137,11 +153,14 @@ class Workload:
         await self._deployment.until_resumed(process)
         first = self._record_message(process, None, None)
         rest = [self._record_message(process, first.topic, first.key) for _ in range(count - 1)]
+        for sent in rest:  # they share their headers
+            sent.due_ms = first.due_ms
+            sent.due_at = first.due_at
         self._unsigned[first.number] = iter([first, *rest])
         self._history.counts["batches"] += 1
         await self._broadcast(process, [first, *rest])
 
-    def _record_message(self, process, topic, key, **traits):
+    def _record_message(self, process, topic, key, delay_s=None, **traits):
         plan, rng = self._plan, self._rng
         sent = Sent(
             len(self._history.sent),
@@ -154,6 +173,13 @@ class Workload:
         is_flaky = "max_retrying" in plan and self._resting_rng.random() < RESTING_SHARE
         if is_flaky and "failures" not in traits:
             sent.replica_failures = self._resting_rng.randint(1, plan.retries)
+        if "retry_for" in plan and self._ailing_rng.random() < AILING_SHARE:
+            sent.fails_for_s = self._ailing_rng.uniform(0.0, RETRY_FOR_S)
+        if delay_s is None and "delays" in plan and self._delay_rng.random() < DELAYED_SHARE:
+            delay_s = self._delay_rng.choice(DELAYS_S) * self._delay_rng.uniform(0.5, 1.0)
+        if delay_s and sent.is_job:
+            sent.due_ms = wall_ms() + round(1000 * delay_s)
+            sent.due_at = self._deployment.time_of(sent.due_ms)
         if "full_outbox" in plan:  # the publishers' stores must hold all chunks
             sent.size = min(sent.size, LARGE_BYTES[0])
         self._history.sent.append(sent)
@@ -165,6 +191,8 @@ class Workload:
         if node is None:
             return
         headers = {"number": str(sent.number), "key": sent.key}
+        if sent.due_ms:
+            headers[DUE_HEADER] = str(sent.due_ms)
         try:
             with owned_by(process):
                 if len(batch) == 1:
@@ -230,10 +258,11 @@ class Workload:
             backlog.entries = _Entries(process.held, backlog.entries)
 
     def _watch_replicas(self):
-        """Record the owners of each job, the loans, and the jobs that rest."""
+        """Record the owners of each job, the loans, and the jobs that rest or are released."""
         deployment, history = self._deployment, self._history
         add = Schedule.add
         rest = Schedule.rest
+        release = Replica.release
         processes = {}
 
         def register(process, node):
@@ -251,13 +280,22 @@ class Workload:
                 history.rested.add(entry.message.id)
             return is_resting
 
+        def record_release(replica, entry, now, due_ms):
+            if process := processes.get(replica._schedule):
+                calls = history.calls_of(GROUP, history.sent_of(entry.message))
+                for call in [each for each in calls if each.process is process][-1:]:
+                    call.released_at = min(self._now(), process.crashed_at)
+                history.counts["retries that slept" if due_ms else "retries that moved"] += 1
+            release(replica, entry, now, due_ms)
+
         deployment.after_start.append(register)
+        deployment.patches.enter_context(mock.patch.object(Replica, "release", record_release))
         deployment.patches.enter_context(mock.patch.object(Schedule, "add", record_owner))
         deployment.patches.enter_context(mock.patch.object(Schedule, "rest", record_rest))
 
     def _note_backlog(self, process, node):
         for group in node._lifecycle.groups:
-            process.backlog.update(entry.message.id for entry in group.replica.backlog.entries)
+            process.backlog.update(each.message.id for each in group.replica.backlog.all_entries())
 
     def _watch_bundles(self, process, node):
         """Record the sequence numbers that are not those of `publish`."""
@@ -273,10 +311,11 @@ class Workload:
 
         def build_bundle(first, messages, traces=(), headers=(), *arguments, **options):
             bundle = build(first, messages, traces, headers, *arguments, **options)
+            signed_at = self._deployment.time_of(bundle.signed_at)
             for start, end, packed in headers if first == bundle.chunk_range[0] else ():
                 for seq in range(first + start, first + end + 1):
                     message_id = MessageId(node.id, bundle.epoch, seq)
-                    self._note_id(process, message_id, wire.read_headers(packed))
+                    self._note_id(process, message_id, wire.read_headers(packed), signed_at)
             for seq, topic in enumerate(wire.topics_of(bundle), bundle.first):
                 if bundle.chunk_count > 1:
                     # The first chunk announces the numbers of all, even if the rest is never sent.
@@ -290,7 +329,7 @@ class Workload:
 
         signer.build_bundle = build_bundle
 
-    def _note_id(self, process, message_id, headers):
+    def _note_id(self, process, message_id, headers, signed_at):
         """Record a message that was signed, whether or not its `broadcast` returns."""
         if "number" not in headers or "dead-letter.id" in headers:
             return
@@ -317,6 +356,7 @@ class Workload:
             sent.id = message_id
         elif "durable" in self._plan:
             sent.id = message_id
+        sent.signed_at = signed_at
 
     def _random_traits(self):
         plan, rng = self._plan, self._rng
@@ -400,6 +440,8 @@ class Workload:
                 options["keepers"] = f"/node/{ARCHIVE}"
             if plan.max_retrying:
                 options["max_retrying"] = plan.max_retrying
+            if "retry_for" in plan:
+                options["retry_for"] = RETRY_FOR_S
             process.call_factor = next(self._call_factors)
             node.subscriber(ORDERS, handle, concurrency=plan.concurrency, **options)
         elif process.name == "reader-2":
@@ -513,6 +555,10 @@ class Workload:
     async def _work(self, call):
         sent, process = call.sent, call.process
         is_replica = process.role == "worker"
+        if process.name == self.broken_name and self._may_break(call):
+            call.is_broken = True
+            self._history.counts["broken calls"] += 1
+            return "failed"
         if is_replica:
             self._deployment.announce("long call" if sent.work_s > 5.0 else "call", process)
             await self.database.wait()
@@ -521,6 +567,8 @@ class Workload:
             self._deployment.announce("poison", process)
             await asyncio.sleep(3_600.0)
         fails_on_replica = sent.is_buggy or call.attempt <= sent.replica_failures
+        if sent.fails_for_s and self._now() < sent.ages_from + sent.fails_for_s:
+            fails_on_replica = True
         if call.attempt <= sent.failures or (is_replica and fails_on_replica):
             return "failed"
         if is_replica and self.publishes_results:
@@ -528,6 +576,13 @@ class Workload:
             if result.accepted_at == inf:
                 return "refused"
         return "ok"
+
+    def _may_break(self, call):
+        history, now = self._history, self._now()
+        if not history.is_last(call, now) or could_have_moved(history, call, now):
+            return True
+        history.counts["last attempts spared"] += 1
+        return False
 
     def _duration_s(self, call):
         """Return how long a call takes. Long calls are the same on every replica."""
