@@ -173,7 +173,8 @@ class Workload:
         is_flaky = "max_retrying" in plan and self._resting_rng.random() < RESTING_SHARE
         if is_flaky and "failures" not in traits:
             sent.replica_failures = self._resting_rng.randint(1, plan.retries)
-        if "retry_for" in plan and self._ailing_rng.random() < AILING_SHARE:
+        is_ailing = "retry_for" in plan and self._ailing_rng.random() < AILING_SHARE
+        if is_ailing and "failures" not in traits:
             sent.fails_for_s = self._ailing_rng.uniform(0.0, RETRY_FOR_S)
         if delay_s is None and "delays" in plan and self._delay_rng.random() < DELAYED_SHARE:
             delay_s = self._delay_rng.choice(DELAYS_S) * self._delay_rng.uniform(0.5, 1.0)
