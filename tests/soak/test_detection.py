@@ -2,9 +2,11 @@
 
 import asyncio
 from math import inf
+from types import SimpleNamespace
 
 import pytest
 
+from plumtree_quic import Node
 from plumtree_quic.driver.auth.sealer import Sealer
 from plumtree_quic.driver.private.key_relay import KeyRelay
 from plumtree_quic.driver.private.key_server import KeyServer
@@ -28,6 +30,8 @@ from plumtree_quic.proto.groups import horizon, replica
 from plumtree_quic.proto.groups.backlog import Backlog, Parcel
 from plumtree_quic.proto.groups.horizon import Horizon
 from plumtree_quic.proto.groups.peer import Peer
+from plumtree_quic.proto.groups.retries import Retries
+from plumtree_quic.proto.groups.sleepers import Sleepers
 from plumtree_quic.proto.keepers.declared import DeclaredGroup
 from plumtree_quic.proto.keepers.kept_group import KeptGroup
 from plumtree_quic.proto.keepers.ledger import Ledger
@@ -279,6 +283,59 @@ def test_slow_keeper_without_barriers_is_noticed(monkeypatch):
 def test_premature_accepted_by_is_noticed(monkeypatch):
     monkeypatch.setattr(KeptGroup, "refusal", lambda *_: "")
     assert run_scenario("all_replicas_stop").invariants == {"accepted_by is true"}
+
+
+@pytest.mark.parametrize(
+    ("error_ms", "invariant"), [(-5, "jobs are not early"), (20_000, "waits are bounded")]
+)
+def test_job_that_wakes_at_the_wrong_time_is_noticed(monkeypatch, error_ms, invariant):
+    due_ms_of = parcels.due_ms_of
+    monkeypatch.setattr(parcels, "due_ms_of", lambda headers: due_ms_of(headers) + error_ms)
+    assert invariant in run_scenario("overdue_jobs").invariants
+
+
+def test_job_that_never_wakes_is_noticed(monkeypatch, impatient):
+    monkeypatch.setattr(Sleepers, "next_ms", inf)
+    assert "jobs are kept" in run_scenario("overdue_jobs").invariants
+
+
+def test_overdue_jobs_in_publishing_order_are_noticed(monkeypatch):
+    monkeypatch.setattr(Backlog, "in_publishing_order", by_stream)
+    assert run_scenario("overdue_jobs").invariants == {"key order"}
+
+
+def test_alarm_about_a_sleeping_job_is_noticed(monkeypatch):
+    health = Node.health
+
+    def health_with_alarm(node):
+        groups = node._lifecycle.groups
+        is_any_asleep = any(each.replica.backlog.asleep.entries for each in groups)
+        return SimpleNamespace(reasons=("a job waits",)) if is_any_asleep else health(node)
+
+    monkeypatch.setattr(Node, "health", health_with_alarm)
+    assert run_scenario("overdue_jobs").invariants == {"health returns"}
+
+
+@pytest.mark.parametrize("features", [[], ["retry_for"]])
+def test_retry_that_stays_on_a_broken_worker_is_noticed(monkeypatch, impatient, features):
+    monkeypatch.setattr(Retries, "_find_untried", lambda *_: [])
+    scenario = SCENARIOS["broken_worker"]
+    outcome = run(scenario.plan(0, features), scenario.script)
+    assert "a broken replica fails no job" in outcome.invariants
+
+
+@pytest.mark.parametrize(
+    ("next_attempt_ms", "invariant"),
+    [
+        (lambda _, now_ms, *__: now_ms + 600, "retries are not early"),
+        (lambda _, now_ms, *__: now_ms + 20_000, "waits are bounded"),
+        (lambda *_: None, "listed jobs have failed"),
+    ],
+)
+def test_wrong_time_for_a_long_retry_is_noticed(monkeypatch, impatient, next_attempt_ms, invariant):
+    monkeypatch.setattr(group, "next_attempt_ms", next_attempt_ms)
+    scenario = SCENARIOS["broken_worker"]
+    assert invariant in run(scenario.plan(0, ["retry_for"]), scenario.script).invariants
 
 
 def test_map_that_does_not_converge_is_noticed(monkeypatch):

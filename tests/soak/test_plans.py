@@ -9,6 +9,7 @@ from tests.soak.system.plan import (
     DURABLE_FEATURES,
     FAULTS,
     FEATURES,
+    JOB_FEATURES,
     REPLICA_FEATURES,
     make_plan,
 )
@@ -75,6 +76,13 @@ def test_speeds_and_max_retrying_leave_the_rest_of_a_plan_as_it_is():
         assert rest == make_plan(seed, without=REPLICA_FEATURES)
 
 
+def test_delays_and_failing_jobs_leave_the_rest_of_a_plan_as_it_is():
+    for seed in range(DEFAULT_SEEDS):
+        plan = make_plan(seed)
+        rest = attrs.evolve(plan, features=plan.features - JOB_FEATURES.keys())
+        assert rest == make_plan(seed, without=JOB_FEATURES)
+
+
 def test_slow_readers_are_in_most_plans_and_leave_the_rest_as_it_is():
     plans = [make_plan(seed) for seed in range(DEFAULT_SEEDS)]
     assert sum("slow_readers" in plan for plan in plans) > DEFAULT_SEEDS / 2
@@ -86,7 +94,7 @@ def test_slow_readers_are_in_most_plans_and_leave_the_rest_as_it_is():
 def test_durability_leaves_the_rest_of_a_plan_as_it_is():
     for seed in range(DEFAULT_SEEDS):
         plan = make_plan(seed)
-        rest = attrs.evolve(plan, features=plan.features - DURABLE_FEATURES.keys())
+        rest = attrs.evolve(plan, features=plan.features - {*DURABLE_FEATURES, "retry_for"})
         plain = make_plan(seed, without=["durable"])
         assert attrs.evolve(rest, backlog_age_s=plain.backlog_age_s) == plain
 

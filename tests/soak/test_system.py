@@ -8,6 +8,7 @@ import pytest
 from tests.rigs.marks import sweep
 from tests.soak.system.__main__ import describe
 from tests.soak.system.plan import (
+    JOB_FEATURES,
     SLOW_BYSTANDER,
     Plan,
     make_plan,
@@ -21,6 +22,7 @@ pytestmark = pytest.mark.slow
 MAX_EXAMPLES = 3
 # These have tests of their own, and would make the other seeds slower.
 OVERLOAD = ("slow_member", "bursts")
+SEPARATE = (*OVERLOAD, *JOB_FEATURES)
 CLUSTER_RESTARTS = ("everything_restarts", "everything_restarts_with_keepers")
 
 
@@ -65,6 +67,11 @@ def test_scenario_keeps_every_invariant(name, seed):
     elif name == "one_disk_hangs":
         assert outcome.counts["hung disks"] == 1
         assert not outcome.counts["kept_by NotCovered"]
+    elif name == "overdue_jobs":
+        assert outcome.counts["delayed"] >= 15
+    elif name == "broken_worker":
+        assert outcome.counts["retries that moved"] > 0
+        assert not outcome.counts["last attempts spared"]
     elif name == "lent_poison":
         assert outcome.counts["poison lent"]
     elif name == "slow_replicas":
@@ -104,6 +111,15 @@ def test_every_kind_of_reader_resumes_its_backlog(features):
     assert outcome.counts["stops with a backlog"] >= 2
 
 
+@pytest.mark.parametrize("features", sweep(["private", "delays", "copies"], ci=["private"]))
+def test_jobs_outlast_a_broken_worker_with_retry_for(features):
+    scenario = SCENARIOS["broken_worker"]
+    outcome = run(scenario.plan(0, ["retry_for", *features.split()]), scenario.script)
+    assert_passed(outcome)
+    assert outcome.counts["broken calls"] > 0
+    assert outcome.counts["retries that slept"] > outcome.counts["broken calls"]
+
+
 # With these seeds, both scenarios leave jobs pending.
 @pytest.mark.parametrize("seed", sweep([1, 2, 5], ci=[1]))
 @pytest.mark.parametrize("name", CLUSTER_RESTARTS)
@@ -117,27 +133,27 @@ def test_cluster_restart_repeats_no_finished_job_and_reports_nothing(name, seed)
 # CI's other tests in this file cover every feature of the omitted seeds.
 @pytest.mark.parametrize("seed", sweep([8, 39, 3, 6, 7, 11, 13, 15, 19, 29, 40, 134], ci=[19, 40]))
 def test_seed_keeps_every_invariant(seed):
-    assert_passed(run(make_plan(seed, without=["durable", "threads", "names", *OVERLOAD])))
+    assert_passed(run(make_plan(seed, without=["durable", "threads", "names", *SEPARATE])))
 
 
 @pytest.mark.parametrize("seed", sweep([5, 4, 9], ci=[5]))
 def test_graceful_seed_reports_no_loss(seed):
-    outcome = run(make_plan(seed, without=["threads", *OVERLOAD], is_graceful=True))
+    outcome = run(make_plan(seed, without=["threads", *SEPARATE], is_graceful=True))
     assert_passed(outcome)
     assert not outcome.counts["loss reports"]
 
 
 @pytest.mark.parametrize("fault", ["restarts", "crashes"])
 def test_seeds_that_are_given_by_name_keep_every_invariant(fault):
-    assert_passed(run(make_plan(8, ["names", fault], without=["durable", "threads", *OVERLOAD])))
+    assert_passed(run(make_plan(8, ["names", fault], without=["durable", "threads", *SEPARATE])))
 
 
 def test_synchronous_callbacks_keep_every_invariant():
-    assert_passed(run(make_plan(8, ["threads"], without=["durable", *OVERLOAD])))
+    assert_passed(run(make_plan(8, ["threads"], without=["durable", *SEPARATE])))
 
 
 def test_saturated_links_keep_every_invariant_among_many_features():
-    plan = make_plan(57, without=["durable", "threads", "names", *OVERLOAD])
+    plan = make_plan(57, without=["durable", "threads", "names", *SEPARATE])
     outcome = run(attrs.evolve(plan, rate=2.0))  # the full rate takes three times as long
     assert_passed(outcome)
     assert outcome.counts["saturations"]
@@ -145,7 +161,7 @@ def test_saturated_links_keep_every_invariant_among_many_features():
 
 @pytest.mark.parametrize("seed", sweep([2, 39, 12, 40, 74], ci=[39, 12, 40]))
 def test_durable_seed_keeps_every_invariant(seed):
-    without = ["threads", "names", "full_restart", *OVERLOAD]
+    without = ["threads", "names", "full_restart", *SEPARATE]
     outcome = run(make_plan(seed, ["durable"], without))
     assert_passed(outcome)
     assert outcome.counts["blackouts"]

@@ -7,6 +7,7 @@ violation (delays.py), and no rule needs an exemption.
 
 import asyncio
 
+from plumtree_quic.proto.groups.probation import MAX_FAILURES
 from tests.soak.system import events
 from tests.soak.system.history import GROUP, SPREAD_S
 
@@ -60,5 +61,18 @@ def could_have_moved(history, call, now):
         and each.ready_at < since
         and now < each.served_until
         and (audience is None or each.identity in audience)
+        and not _seemed_broken(history, each, since)
         for each in replicas
     )
+
+
+def _seemed_broken(history, process, since):
+    """Whether so many jobs in a row had failed on a replica that it can have been on probation."""
+    calls = [each for each in history.all_calls(GROUP) if each.process is process]
+    failed = set()
+    for call in sorted(calls, key=lambda each: each.ended_at):
+        if call.outcome == "failed":
+            failed.add(call.sent)
+        elif call.outcome == "ok" and (call.ended_at < since or len(failed) < MAX_FAILURES):
+            failed.clear()
+    return len(failed) >= MAX_FAILURES

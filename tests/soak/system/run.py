@@ -190,9 +190,9 @@ async def random_script(system):
     if system.secrecy is not None:
         background.append(deployment.spawn(system.faults.ask_for_keys()))
     background += [deployment.spawn(each.write()) for each in system.maps]
-    overload = system.overload.start()
+    steps = system.overload.start()
     if "broken_worker" in plan:
-        overload.append(deployment.spawn(system.breakdowns.inject()))
+        steps.append(deployment.spawn(system.breakdowns.inject()))
     async with system.workload.traffic():
         if "copies" in plan:
             parts = [system.faults, system.blackouts, system.replacements]
@@ -206,7 +206,7 @@ async def random_script(system):
             await system.faults.inject()
     for task in background:
         task.cancel()
-    await asyncio.gather(*overload)
+    await asyncio.gather(*steps)
     if "hung_disk" in plan:
         await system.hung_disks.outlast_caches()
     if "slow_readers" in plan:
