@@ -19,6 +19,7 @@ GROUPS = {
     "A node": "Node Delegate",
     "Messages": "Message MessageId Topic Subscription OrderedSubscription Gap Receipt Coverage "
     "JobInfo FailedMessage",
+    "Queues": "Queue",
     "Requests": "Request Reply",
     "Shared maps": "SharedMap SharedMapEntry",
     "The cluster": "NodeId Member MemberState Peer Branch Health HealthStatus ClusterEvent Loss",
@@ -29,8 +30,8 @@ GROUPS = {
     "Stores": "SqliteStore MemoryStore MessageStore",
     "Errors": "PlumtreeError ConfigError CredentialsError LocalProtocolError MessageTooLarge "
     "NodeClosed NotAllowed RemoteProtocolError WireError IdentityError IdentityConflict LinkError "
-    "NoHandler HandlerBusy JoinError RemoteError TimedOut QueueTimeout ReplyLost NotCovered "
-    "StoreError OutboxFull InvalidPayload GiveUp MapNotReady MapFull",
+    "NoHandler HandlerBusy NotSent JoinError RemoteError TimedOut QueueTimeout ReplyLost "
+    "NotCovered StoreError OutboxFull InvalidPayload GiveUp MapNotReady MapFull",
 }
 # Names that are imported from submodules, each with the page that runs their examples, if any.
 SUBMODULES = {
@@ -64,8 +65,8 @@ MEMBERS = {
     "request_any_reply request_all shared_map pending failed read_jobs cancel_pending "
     "retry_failed discard_failed members health",
     "Fault": "heal",
-    "BlockingNet": "partition lose delay crash node env converged",
-    "Net": "partition lose delay crash node env converged",
+    "BlockingNet": "partition lose delay crash node env keepers converged",
+    "Net": "partition lose delay crash node env keepers converged",
     "OrderedSubscription": "batches gaps late held dropped overflowed pending close",
     "QuicConfig": "from_pem from_settings reload node_id trust_domain cluster",
     "SharedMap": "items values ready entry put put_many setdefault delete watch",
@@ -79,6 +80,7 @@ CONSTRUCTED = [
     "cluster",
     "Node",
     "Client",
+    "Queue",
     "QuicConfig",
     "SqliteStore",
     "MemoryStore",
@@ -115,6 +117,7 @@ TYPES = {
     "_F": "Callable[[Request], bytes]",
     "_S": "Callable[[Message], object]",
     "_N": "Node",
+    "_Member": "Node | BlockingNode",
     "_MemberRef": "Node | NodeId | str",
     "PolicyRef": "Policy | str | os.PathLike[str] | None",
 }

@@ -37,6 +37,10 @@ def waiting(baseline: str, **options: Any) -> Row:
     return ours(pubsub.waiting_subscriber, pubsub.publisher, baseline, options=options)
 
 
+def enqueue(baseline: str, **fields: Any) -> Row:
+    return broadcast(baseline, first=KEEPERS, feature="enqueue", options=KEPT["options"], **fields)
+
+
 def request(baseline: str = "nats/rpc", window: int = 50, **fields: Any) -> Row:
     return ours(rpc.handler, rpc.requester, baseline, window=window, **fields)
 
@@ -193,6 +197,14 @@ ROWS = {
     "queue/confirmed-client": broadcast(
         "nats/stream-r3", first=KEEPERS, window=0, caller="client", **KEPT
     ),
+    "queue/confirmed-100KB": broadcast(
+        "queue/confirmed", first=KEEPERS, window=10, size=100_000, **KEPT
+    ),
+    "queue/enqueue": enqueue("queue/confirmed", window=100),
+    "queue/enqueue-100KB": enqueue("queue/confirmed-100KB", window=10, size=100_000),
+    "queue/enqueue-blocking": enqueue("queue/enqueue", window=0, caller="blocking"),
+    "queue/enqueue-aclient": enqueue("queue/enqueue", window=100, caller="aclient"),
+    "queue/enqueue-client": enqueue("queue/confirmed-client", window=0, caller="client"),
     "queue/pending-100": Row((pubsub.job_lister,), settings=STORED, count=99_000, feature="first"),
     "queue/pending-99k": Row((pubsub.job_lister,), settings=STORED, count=99_000),
     "queue/read-99k": Row((pubsub.job_lister,), settings=STORED, count=99_000, feature="read"),

@@ -34,6 +34,7 @@ _REQUIRED_PERMISSION = {
     "covered": "publish",  # asks which members have received a broadcast
     "accepted_by": "publish",
     "kept_by": "publish",
+    "enqueue": "publish",
     "replay": "publish",  # also requires "subscribe"
     "subscribe": "subscribe",
     "ack": "subscribe",

@@ -26,6 +26,7 @@ import attrs
 from plumtree_quic import structs, system
 from plumtree_quic.admin.control_client import node_pid, send_request, socket_path
 from plumtree_quic.admin.permissions import AccessControl
+from plumtree_quic.api.work import IDENTITY_PATH
 from plumtree_quic.cli.connect import (
     DialAttempt,
     DialResponse,
@@ -80,7 +81,7 @@ from plumtree_quic.security.pki.credentials import (
     QuicConfig,
 )
 from plumtree_quic.security.pki.identity import OWN_IDENTITY
-from plumtree_quic.security.policy import Policy
+from plumtree_quic.security.policy import Policy, missing_permission
 from plumtree_quic.security.policy_file import MAX_POLICY_BYTES
 from plumtree_quic.security.private.unreadable import unreadable_topics
 from plumtree_quic.security.rules import Rule
@@ -351,6 +352,7 @@ def _check_policy(
         if each.publishers:
             yield from _check_keeper_permissions(policy, credentials.node_id, each)
         yield from _check_worker_permissions(policy, credentials.node_id, each)
+        yield from _check_member_permissions(policy, each)
     signs = settings.config.sign == "all"
     if policy.private_topics and (error := private_topics_error(None, signs=signs)):
         message = f"{file} lists private_topics, but {error}"
@@ -413,6 +415,21 @@ def _check_worker_permissions(policy: Policy, own: NodeId, kept: Declaration) ->
             "the [[deny]] rule that applies"
         )
         yield Finding("keep_for", Severity.FAILURE, message, fix)
+
+
+def _check_member_permissions(policy: Policy, kept: Declaration) -> Iterator[Finding]:
+    """Warn of a declared worker or publisher that the policy shuts out. That can be deliberate."""
+    topics = [each for each in kept.topics if "*" not in each]
+    for path in dict.fromkeys((*kept.replicas, *kept.publishers)):
+        if not IDENTITY_PATH.fullmatch(path):
+            continue  # a pattern
+        problems = [missing_permission(policy, path, "join")]
+        if path in kept.publishers:
+            problems += [missing_permission(policy, path, "publish", each) for each in topics]
+        for problem in filter(None, problems):
+            message = f"group {kept.name} is declared for {path}, but in {policy.name}, {problem}"
+            fix = "allow that, or remove the identity from keep_for"
+            yield Finding("keep_for", Severity.WARNING, message, fix)
 
 
 def _check_security_log(log_file: str, state_dir: str | None) -> Finding:

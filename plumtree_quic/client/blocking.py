@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from plumtree_quic.api.failed import FailedMessage, JobInfo
     from plumtree_quic.api.members import Member
     from plumtree_quic.api.message import Message
+    from plumtree_quic.api.queue_jobs import Job
     from plumtree_quic.api.results import Reply
     from plumtree_quic.api.subscribe import MessageTopics, WhenFull
     from plumtree_quic.api.subscriber_types import (
@@ -197,6 +198,10 @@ class Client:
         """
         operation = self._calls.broadcast(payload, topic, headers, trace)
         return self._receipt_class(self, self._run(operation, timeout))
+
+    def _enqueue(self, job: "Job", timeout_s: float) -> "MessageId":
+        """See `Queue.enqueue`."""
+        return self._run(self._calls.enqueue(job), timeout_s)
 
     def broadcast_many(
         self,

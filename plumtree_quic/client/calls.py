@@ -22,12 +22,16 @@ from plumtree_quic.client.protocol.frames import (
     ClientFrame,
     parse_error_fields,
 )
-from plumtree_quic.client.protocol.session import ClientCall, Session
+from plumtree_quic.client.protocol.session import ClientCall, NodeTooOld, Session
 from plumtree_quic.client.transport.connection import Connection
 from plumtree_quic.errors import (
+    ConfigError,
+    IdentityConflict,
     LinkError,
     MessageTooLarge,
+    NodeClosed,
     NotCovered,
+    NotSent,
     OutboxFull,
     PlumtreeError,
     ReplyLost,
@@ -40,6 +44,7 @@ if TYPE_CHECKING:
     from plumtree_quic.api.failed import FailedMessage, JobInfo
     from plumtree_quic.api.members import Member
     from plumtree_quic.api.message import Message
+    from plumtree_quic.api.queue_jobs import Job
     from plumtree_quic.api.spans import OpenSpan
     from plumtree_quic.observe.health import Health
 
@@ -259,6 +264,60 @@ def kept_by(
             )
 
     return operation
+
+
+def enqueue(job: "Job") -> Operation[MessageId]:
+    """See `Queue.enqueue`. The node raises NotSent or NotCovered, unless the connection fails."""
+    from plumtree_quic.api.queue_jobs import not_sent
+
+    route = job.route
+    fields: dict[str, Any] = _publish_fields(route.topic, job.headers, None) | {
+        "op": "enqueue",
+        "group": route.group,
+        "publishers": route.publishers,
+        "workers": route.workers,
+        "keepers": route.keepers,
+        "copies": route.copies,
+        "due": job.due_ms,
+    }
+
+    async def operation(connection: Connection, timeout_s: float) -> MessageId:
+        deadline = connection.driver.now() + timeout_s
+        try:
+            try:
+                return _message_id(await connection.call(fields, job.payload, timeout_s))
+            except NodeTooOld as error:
+                if job.due_ms or route.keepers is None:
+                    feature = "delayed jobs" if job.due_ms else "a queue without keepers"
+                    raise ConfigError(f"{error} to use {feature}") from None
+            return await _enqueue_in_steps(connection, job, fields.get("trace"), deadline)
+        except NotSent, NotCovered:
+            raise
+        except (LinkError, StoreError) as error:
+            raise not_sent(route, error) from error
+        except (IdentityConflict, NodeClosed, TimedOut) as error:
+            raise NotCovered(f"the job may have been sent: {error}", ()) from error
+
+    return Send(operation, fields, (job.payload,))
+
+
+async def _enqueue_in_steps(
+    connection: Connection, job: "Job", trace: str | None, deadline: float
+) -> MessageId:
+    """Enqueue a job through an older node, which makes no checks before it sends the job."""
+    route = job.route
+    assert route.keepers is not None
+    now = connection.driver.now
+    publish = broadcast(job.payload, route.topic, job.headers, trace)
+    message_id, _, call_ids = await publish(connection, max(0.0, deadline - now()))
+    confirm = kept_by(call_ids, route.keepers, route.group, route.copies)
+    try:
+        await confirm(connection, max(0.0, deadline - now()))
+    except NotCovered:
+        raise
+    except PlumtreeError as error:
+        raise NotCovered(f"the job was sent, and may still run: {error}", ()) from error
+    return message_id
 
 
 def pending(group: str, limit: int | None) -> "Operation[list[JobInfo]]":

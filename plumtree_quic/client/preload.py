@@ -9,6 +9,7 @@ run, which changes their idents, so that they cannot release an import lock.
 import tempfile
 
 import plumtree_quic.api.members
+import plumtree_quic.api.queue_jobs
 import plumtree_quic.api.work
 import plumtree_quic.client.maps
 import plumtree_quic.client.protocol.failed_jobs

@@ -68,6 +68,7 @@ def test_path_with_an_unset_variable_creates_no_directory(capsys, words, command
         if isinstance(option, click.Option) and option.metavar in ("FILE", "DIR", "PATH"):
             flag = max(option.opts, key=len)
             required = [] if words != ("sim",) else ["stable"]
+            required += ["shop"] if words[:1] == ("queue",) else []
             required += ["--nodes", "2"] if words == ("cluster-member",) else []
             needed = [
                 each

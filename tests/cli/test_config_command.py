@@ -555,6 +555,23 @@ def test_keeper_that_lacks_a_permission_fails(capsys, topics, rules, missing):
     assert [verdict for verdict, text in findings if "worker" not in text] == ["pass"]
 
 
+@pytest.mark.parametrize(
+    ("path", "action", "problem"),
+    [
+        ("/node/web", "publish", "/node/web may not publish 'charges' (deny[0])"),
+        ("/node/web", "join", "/node/web may not join (deny[0])"),
+        ("/node/billing", "join", "/node/billing may not join (deny[0])"),
+        ("/node/billing", "publish", None),
+    ],
+)
+def test_declared_identity_that_the_policy_shuts_out_warns(capsys, path, action, problem):
+    denial = rule("deny", action).replace("/node/*", path)
+    Path("policy.toml").write_text(rule("allow", "join") + RELAY + PUBLISH + denial)
+    findings = run_check(capsys, "--policy", "policy.toml", *keeper_flags())["keep_for"]
+    warnings = [text for verdict, text in findings if verdict == "warning"]
+    assert [problem in text for text in warnings] == ([True] if problem else [])
+
+
 @pytest.mark.parametrize("publishers", ["/node/web", None])
 def test_workers_that_may_not_read_fail_the_check_but_the_node_starts(capsys, publishers):
     def failures(readers, *flags):

@@ -8,7 +8,7 @@ import tomllib
 
 import pytest
 
-from plumtree_quic import ConfigError, MemoryStore, Node, TimedOut
+from plumtree_quic import ConfigError, MemoryStore, Node, Queue, TimedOut
 from plumtree_quic.testing import cluster, run_in_virtual_time
 from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import RecordingDelegate
@@ -233,3 +233,22 @@ def test_pytest_plugin_is_standalone_and_imports_the_node_lazily(tmp_path):
         text=True,
     )
     assert "2 passed" in done.stdout, done.stdout
+
+
+def test_keepers_are_started_for_queues_with_the_same_keepers():
+    mail = Queue("mail", str, publishers="api", workers="mailer", keepers="vault")
+    bills = Queue("bills", int, publishers="api", workers="billing", keepers="vault")
+    other = Queue("other", int, publishers="api", workers="billing")
+    local = Queue("local", int, publishers="api", workers="billing", keepers=None)
+    with cluster(0) as net:
+        for queues in ([], [mail, other], [local], ["mail"], [[mail]]):
+            with pytest.raises(ConfigError, match="one or more queues"):
+                net.keepers(*queues)
+        with pytest.raises(ConfigError, match="count"):
+            net.keepers(mail, count=0)
+        keepers = net.keepers(mail, bills, count=1) + net.keepers(mail, bills, count=1)
+        assert [each.id.name for each in keepers] == ["vault#1", "vault#2"]
+        with net.node("api") as api:
+            job_id = bills.enqueue(api, 7, timeout=60)
+            for keeper in keepers:
+                assert [each.id for each in keeper.pending("bills")] == [job_id]

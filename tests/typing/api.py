@@ -1,5 +1,6 @@
 """The public API as a user's program writes it. Type-checked in strict mode, never run."""
 
+import datetime
 import os
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager
@@ -39,6 +40,7 @@ from plumtree_quic import (
     PlumtreeConfig,
     PlumtreeError,
     Policy,
+    Queue,
     QuicConfig,
     Receipt,
     RemoteError,
@@ -425,4 +427,17 @@ async def typed_senders(
     assert_type(await length.call(async_client, "text", timeout=1), int)
     assert_type(length.call(blocking, "text"), int)
     assert_type(length.call(client, "text"), int)
+    counts = Queue("counts", int, publishers=["api", "admin"], workers="counter", keepers=None)
+    assert_type(counts, Queue[int])
+    assert_type(await counts.enqueue(node, 1, delay=datetime.timedelta(hours=1)), MessageId)
+    assert_type(await counts.enqueue(async_client, 1, delay=1.5, timeout=None), MessageId)
+    assert_type(counts.enqueue(blocking, 1, headers={"tenant": "a"}), MessageId)
+    assert_type(counts.enqueue(client, 1, at=datetime.datetime.now(datetime.UTC)), MessageId)
+    Queue[int | str]("events", int | str, publishers="api", workers="log").enqueue(client, "text")
+
+    @counts.worker(blocking, concurrency=2, retry_for=datetime.timedelta(days=1))
+    def count(job: int, message: Message) -> str:
+        return f"{job} {message.id}"
+
+    assert_type(count(1, letter), str)
     assert_type(await node.replay(letter, topics="orders.*"), Receipt)

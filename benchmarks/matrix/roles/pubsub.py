@@ -9,9 +9,11 @@ from benchmarks.matrix.roles.nodes import TRACER, start
 from benchmarks.matrix.roles.payloads import ORDER, Order, OrderModel
 from benchmarks.matrix.run import Run, resolve
 from benchmarks.matrix.timing import Operation, Timed, measure, measure_step, wait_for_arrivals
+from plumtree_quic import Queue
 from plumtree_quic.typed import TypedTopic
 
 KINDS = {"dataclass": Order, "pydantic": OrderModel}
+QUEUE = Queue("t.0", bytes, publishers="caller", workers="worker", group="g")
 CALL_S = 0.001
 GROUP_FORMATION_S = 1.5  # until the replicas know each other
 
@@ -122,6 +124,8 @@ def _publish_operation(run: Run, node: Any) -> Operation:
             return confirmed(lambda receipt: receipt.accepted_by("g"))
         case "kept":
             return confirmed(lambda receipt: receipt.kept_by("/node/keeper", group="g"))
+        case "enqueue":
+            return lambda: QUEUE.enqueue(node, payload)
         case _:
             return publish
 
