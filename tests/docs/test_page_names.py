@@ -11,7 +11,7 @@ import attrs
 import pytest
 
 import plumtree_quic
-from plumtree_quic import Delegate, Node, PlumtreeConfig, SharedMap, errors
+from plumtree_quic import Delegate, Node, PlumtreeConfig, Queue, SharedMap, errors
 from plumtree_quic.admin.metrics import render
 from plumtree_quic.api.subscribe import WhenFull
 from plumtree_quic.config import NODE_ENVIRONMENT
@@ -31,6 +31,7 @@ OPERATOR_PAGES = (
     "embedding.md",
     "securing.md",
     "production.md",
+    "queues.md",
     "groups.md",
     "keepers.md",
     "publisher-queues.md",
@@ -86,13 +87,14 @@ async def test_fields_counters_and_arguments_on_operator_pages_exist(pki):
         known = {*a.stats(), *get_args(WhenFull), *LINK_DOWN_REASONS, *REJECTION_REASONS}
         known.add(plumtree_quic.__name__)
         known |= set(re.findall(r"^\w+", render(a)[0].decode(), re.MULTILINE))
+    known |= set(dir(Queue))
     known |= {name.removeprefix("PLUMTREE_").lower() for name in NODE_ENVIRONMENT}
     for field in attrs.fields(attrs.resolve_types(PlumtreeConfig)):
         known.add(field.name)
         known |= (
             {part.name for part in attrs.fields(field.type)} if attrs.has(field.type) else set()
         )
-    for owner in (Node, Delegate, PlumtreeConfig, SharedMap):
+    for owner in (Node, Delegate, PlumtreeConfig, Queue, SharedMap):
         for name, method in inspect.getmembers(owner, callable):
             known |= {name, *inspect.signature(method).parameters} if name[0] != "_" else set()
     # The keys of `plumtree-quic cluster --json`, metric labels, log fields, policy file keys,

@@ -5,13 +5,16 @@ import json
 import shutil
 import sqlite3
 import subprocess
+import sys
 from contextlib import closing
+from types import ModuleType
 
 import pytest
 import yaml
 from fastapi import HTTPException
 
 from plumtree_quic import MemoryStore, Node
+from plumtree_quic.node.enqueuer import PAUSE_S
 from plumtree_quic.testing import cluster
 from tests.rigs.marks import needs_prometheus
 from tests.rigs.pages import ROOT, Block, PageRunner, blocks
@@ -92,19 +95,21 @@ def test_recipe_survives_a_lost_disk_and_bills_each_order_once(tmp_path, monkeyp
 
 @virtual
 async def test_api_tells_not_sent_from_outcome_unknown(monkeypatch):
-    (program,) = [block.text for block in blocks(PAGE) if block.text.startswith("# api.py")]
+    texts = [block.text for block in blocks(PAGE) if block.language == "python"]
+    programs = {text.split()[1]: text for text in texts}
+    shop = ModuleType("shop")
+    exec(programs["shop.py"], vars(shop))
+    monkeypatch.setitem(sys.modules, "shop", shop)
     async with cluster(0) as net:
         keepers = [net.node(f"keeper#{n}", store=MemoryStore(messages_max=1)) for n in (1, 2, 3)]
         for keeper in keepers:
-            keeper.keep_for(
-                "billing", topics="charges", replicas="/node/billing", publishers="/node/api"
-            )
+            shop.CHARGES.keep(keeper)
             await keeper.start()
         node = net.node("api")
         await node.start()
         monkeypatch.setattr(Node, "from_env", lambda: node)
         api = {}
-        exec(program, api)
+        exec(programs["api.py"], api)
         published = node.subscribe("charges", own=True)
 
         async def charge():
@@ -123,9 +128,9 @@ async def test_api_tells_not_sent_from_outcome_unknown(monkeypatch):
         for _ in range(2):
             assert await charge() == ((504, "outcome unknown"), 1)
             assert await charge() == ((503, "not sent"), 0)
-            await asyncio.sleep(api["PAUSE_S"])
+            await asyncio.sleep(PAUSE_S)
 
-        await keepers[0].cancel_pending("billing")
+        await keepers[0].cancel_pending("charges")
         net.crash(keepers[2])
         await asyncio.sleep(10)
         assert await charge() == ("accepted", 1)

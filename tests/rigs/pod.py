@@ -32,6 +32,7 @@ def getaddrinfo(host, *args, **kwargs):
 if __name__ == "__main__":
     socket.getaddrinfo = getaddrinfo
     if sys.argv[1].endswith(".py"):
+        sys.path.insert(0, str(Path(sys.argv[1]).parent))  # as `python FILE.py` does
         runpy.run_path(sys.argv[1], run_name="__main__")
     else:
         sys.exit(run(sys.argv[1:]))

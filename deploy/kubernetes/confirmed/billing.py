@@ -1,18 +1,18 @@
 """A worker in the queue group "billing". It needs no disk and no stable name."""
 
-import os
+from datetime import timedelta
 
-from plumtree_quic import Message, Node
+from shop import CHARGES
 
-KEEPERS = f"/{os.environ['POD_NAMESPACE']}/node/keeper"
+from plumtree_quic import Node
 
 node = Node.from_env()
 
 
-@node.subscriber("charges", group="billing", keepers=KEEPERS, concurrency=10, retries=5, timeout=15)
-async def bill(message: Message) -> None:
+@CHARGES.worker(node, concurrency=10, retry_for=timedelta(hours=24), timeout=15)
+async def bill(order: bytes) -> None:
     """Bill one order. A charge can arrive twice, so real billing must be idempotent."""
-    print("billed", message.payload.decode(), flush=True)
+    print("billed", order.decode(), flush=True)
 
 
 node.run()

@@ -45,7 +45,7 @@ spec:
           image: plumtree-quic:0.10.0
           command: [env, --block-signal=TERM, python, /code/billing.py]
           env:
-            # The program derives the keepers' identity from this.
+            # shop.py derives the queue's identities from this.
             - name: POD_NAMESPACE
               valueFrom:
                 fieldRef:

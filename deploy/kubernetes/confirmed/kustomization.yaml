@@ -17,6 +17,6 @@ patches:
     target: {kind: StatefulSet, name: keeper}
 configMapGenerator:
   - name: web
-    files: [web.py]
+    files: [web.py, shop.py]
   - name: billing
-    files: [billing.py]
+    files: [billing.py, shop.py]

@@ -45,7 +45,7 @@ spec:
           image: plumtree-quic:0.10.0
           command: [env, --block-signal=TERM, python, /code/web.py]
           env:
-            # The program derives the keepers' identity from this.
+            # shop.py derives the queue's identities from this.
             - name: POD_NAMESPACE
               valueFrom:
                 fieldRef:
@@ -73,7 +73,7 @@ spec:
               value: /state/plumtree
             - name: PLUMTREE_HTTP_PROBES
               value: :9464
-            # A request takes up to 20 s, and the node allows running work 70% of this timeout.
+            # A request takes up to 10 s, and the node allows running work 70% of this timeout.
             - name: PLUMTREE_SHUTDOWN_TIMEOUT
               value: 30s
             # Use "::" in an IPv6 cluster.
