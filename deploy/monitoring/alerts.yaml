@@ -630,6 +630,7 @@ groups:
       # - Undeclared failed jobs. They also hide the age of the pending ones, so their group counts
       #   only if it has no replica, or if its pending jobs have used some of their retention.
       # - The undeclared jobs of a group whose keepers declare `publishers`.
+      # Scheduled jobs count however recent they are, because the replicas may restart first.
       # `^ 0` turns the timestamp, which selects the node's latest outbox, into a factor of 1.
       - record: plumtree:waiting_jobs
         expr: >-
@@ -637,13 +638,14 @@ groups:
             (
               plumtree_kept_group_pending and plumtree_kept_group_declared == 0
               or plumtree_kept_group_pending + plumtree_kept_group_failed
-            ) > 0
+            ) + (plumtree_kept_group_scheduled or 0 * plumtree_kept_group_pending) > 0
             unless (plumtree_kept_group_replicas > 0 and plumtree_kept_group_oldest_seconds < 10
-            unless plumtree_kept_group_failed > 0)
+            unless plumtree_kept_group_failed > 0 unless plumtree_kept_group_scheduled > 0)
             unless on (job, instance) plumtree_outbox_in_memory == 1
             unless (plumtree_kept_group_replicas > 0 unless on (job, instance) plumtree_outbox_max_messages > 0)
             unless (plumtree_kept_group_replicas > 0 and plumtree_kept_group_failed > 0
-            and plumtree_kept_group_declared == 0 and plumtree_kept_group_retention_used_ratio == 0)
+            and plumtree_kept_group_declared == 0 and plumtree_kept_group_retention_used_ratio == 0
+            unless plumtree_kept_group_scheduled > 0)
             unless ((plumtree_kept_group_pending unless plumtree_kept_group_declared == 1)
             and on (job, group) last_over_time(plumtree_kept_group_has_publishers[10m]) == 1)
           )

@@ -1309,6 +1309,39 @@ tests:
               summary: "a is gone, with unfinished jobs for group billing: 101"
               description: "Keep its volume, and start a node on its state directory with storage.enabled=true."
 
+  - name: scheduled jobs fire nothing until their publisher is gone
+    interval: 1m
+    input_series:
+      - series: 'plumtree_kept_group_pending{job="c", instance="a", group="billing"}'
+        values: "0x10 stale"
+      - series: 'plumtree_kept_group_scheduled{job="c", instance="a", group="billing"}'
+        values: "7x10 stale"
+      - series: 'plumtree_kept_group_failed{job="c", instance="a", group="billing"}'
+        values: "0x10 stale"
+      - series: 'plumtree_kept_group_oldest_seconds{job="c", instance="a", group="billing"}'
+        values: "0x10 stale"
+      - series: 'plumtree_kept_group_replicas{job="c", instance="a", group="billing"}'
+        values: "0x5 1x4 stale"
+      - series: 'plumtree_outbox_max_messages{job="c", instance="a"}'
+        values: "100000x10 stale"
+      - series: 'plumtree_outbox_info{job="c", instance="a", outbox="disk1", state="open"}'
+        values: "1x10 stale"
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: PlumtreeGroupWithoutReplicas
+        exp_alerts: []
+      - eval_time: 10m
+        alertname: PlumtreePublisherMissing
+        exp_alerts: []
+      - eval_time: 17m
+        alertname: PlumtreePublisherMissing
+        exp_alerts:
+          - exp_labels: {severity: critical, job: c, instance: a, group: billing, outbox: disk1}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreepublishermissing
+              summary: "a is gone, with unfinished jobs for group billing: 7"
+              description: "Keep its volume, and start a node on its state directory with storage.enabled=true."
+
   - name: a publisher returns with its backlog and new labels, and only its last name fires
     interval: 1m
     input_series:

@@ -120,6 +120,8 @@ def _row(
     assert job.published_at is not None
     age_s = round(max(0.0, now - job.published_at), 3)
     row = {"id": str(job.id), "topic": job.topic, "state_dir": str(directory), "age_s": age_s}
+    if job.due_at is not None:
+        row["due_in_s"] = round(job.due_at - now, 3)
     if isinstance(content, Message):
         payload = base64.b64encode(content.payload).decode()
         return row | {"headers": dict(content.headers), "payload": payload}
@@ -129,6 +131,9 @@ def _row(
 def _text(row: dict[str, Any], content: Message | str | None) -> str:
     age = format_remaining(row["age_s"])
     text = escape(f"{row['id']} [{row['topic']}] age {age}")
+    if (due_in_s := row.get("due_in_s")) is not None:
+        duration = format_remaining(abs(due_in_s))
+        text += f" due in {duration}" if due_in_s > 0 else f" due {duration} ago"
     if isinstance(content, Message):
         headers = escape(json.dumps(row["headers"], ensure_ascii=False))
         return f"{text} headers {headers} payload {escape_payload(content.payload)}"

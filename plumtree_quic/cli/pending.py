@@ -28,7 +28,8 @@ def pending(
 ) -> None:
     """List or cancel the pending jobs of GROUP, a durable queue group.
 
-    Prints the ID, topic and age of each job that waits or runs, oldest first.
+    Prints the ID, topic and age of each job that waits or runs, oldest first. For a job that
+    was delayed, or waits for an attempt of retry_for, it also prints when that is due.
 
     --cancel needs --all or IDs. A job that is named by its ID is canceled even if it has failed
     meanwhile, and skipped if it has finished. --all leaves the failed jobs. With '-' as the ID, the

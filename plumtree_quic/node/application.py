@@ -51,7 +51,7 @@ class ApplicationStatus:
     def kept_groups(self) -> list[KeptGroupStats]:
         """Return the state of the durable groups for which the node keeps messages."""
         keeper = self._lifecycle.running().groups.discovery.keeper
-        return [] if keeper is None else keeper.health.group_stats()
+        return [] if keeper is None else keeper.group_stats()
 
     def kept_jobs(self) -> dict[str, dict[str, object]]:
         """Return the IDs of the jobs that `kept_groups` counts, by group."""

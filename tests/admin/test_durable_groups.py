@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import time
+from pathlib import Path
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -9,11 +11,15 @@ from prometheus_client.parser import text_string_to_metric_families
 from plumtree_quic import GiveUp, MemoryStore, PlumtreeConfig
 from plumtree_quic.admin import reports
 from plumtree_quic.admin.application import ApplicationRecorder
+from plumtree_quic.admin.instances import Survey
 from plumtree_quic.admin.metrics import render
 from plumtree_quic.cli.status import show_status, stdout_console
+from plumtree_quic.cli.status_totals import summarize, summary_lines
 from plumtree_quic.config import StorageConfig
+from plumtree_quic.messages.delays import DUE_HEADER
 from plumtree_quic.proto.groups.sets import SeqSets
 from plumtree_quic.testing import cluster
+from tests.rigs import inside
 from tests.rigs.private import virtual
 from tests.rigs.workers import publish, start
 
@@ -54,6 +60,7 @@ async def test_metrics_follow_messages_from_pending_to_expired():
         assert kept_metrics(keeper) == {
             ("kept_group_replicas", "g"): 1,
             ("kept_group_pending", "g"): 0,
+            ("kept_group_scheduled", "g"): 0,
             ("kept_group_retention_used_ratio", "g"): 0,
             ("kept_group_failed", "g"): 0,
             ("kept_group_canceled_total", "g"): 0,
@@ -114,6 +121,30 @@ async def test_declared_group_shows_its_failed_jobs_and_the_outbox(capsys):
         assert f"keeping messages for group g: {counts}" in status_lines(
             capsys, reports.status(web)
         )
+
+
+@virtual
+async def test_scheduled_jobs_are_shown_apart_from_the_backlog(capsys):
+    async with served_group() as (keeper, worker):
+        headers = {DUE_HEADER: str(int(1000 * (time.time() + 605)))}
+        await keeper.broadcast_many([b"a", b"b"], "orders", headers=headers)
+        await asyncio.sleep(5)
+        for node, prefix, backlog in [
+            (keeper, "plumtree_kept_group", "pending"),
+            (worker.node, "plumtree_group", "backlog"),
+        ]:
+            families = text_string_to_metric_families(render(node)[0].decode())
+            values = {each.name: each.value for family in families for each in family.samples}
+            names = (backlog, "oldest_seconds", "scheduled", "next_due_seconds")
+            found = [values[f"{prefix}_{name}"] for name in names]
+            assert found == [0, 0, 2, pytest.approx(600, abs=1.1)]
+            text = " ".join(status_lines(capsys, reports.status(node)))
+            assert "scheduled 2 (next due in 10 minutes)" in text
+        jobs = inside.application(keeper).kept_jobs()
+        response = reports.status(keeper) | {"jobs": jobs}
+        summary = summarize(Survey({Path("a"): response, Path("b"): response}))
+        total = "total for group g: pending 0, scheduled 2, failed 0"
+        assert list(summary_lines(summary))[-1].plain == total
 
 
 @pytest.mark.slow

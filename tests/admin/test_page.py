@@ -6,6 +6,7 @@ Screenshots are saved in the test's directory, and in $PLUMTREE_ARTEFACTS if tha
 import contextlib
 import os
 import shutil
+import time
 from pathlib import Path
 
 import attrs
@@ -18,6 +19,7 @@ from plumtree_quic.admin.application import MAX_ROWS
 from plumtree_quic.admin.http import HttpServer
 from plumtree_quic.api.members import Member
 from plumtree_quic.ids import NodeId
+from plumtree_quic.messages.delays import DUE_HEADER
 from plumtree_quic.node.application import ApplicationStatus
 from plumtree_quic.observe.application import GroupStats, KeptGroupStats
 from tests.rigs import inside
@@ -370,6 +372,27 @@ async def test_keeper_shows_its_pending_and_failed_jobs_on_the_first_screen(
             assert row["Group"] == "g\n0 replicas · outbox 2% full"
             assert await color(tab, "#jobs td:nth-child(3)") == alarm
             assert await in_view(tab, "#jobs td")
+            assert await tab.value(SCROLLS_SIDEWAYS) is False
+        assert tab.problems == []
+
+
+async def test_scheduled_jobs_are_shown_without_a_warning(pki, tmp_path, screenshots):
+    async with (
+        declaring(pki, tmp_path / "state", declares=False) as keeper,
+        serving(keeper) as url,
+        browser(tmp_path / "profile") as tab,
+    ):
+        Worker(keeper, durable=True)
+        headers = {DUE_HEADER: str(int(1000 * (time.time() + 3 * 3_600)))}
+        await keeper.broadcast_many([b"job"] * 12, "orders", headers=headers)
+        await until(lambda: [each.scheduled for each in inside.kept_group_stats(keeper)] == [12])
+        await until(lambda: inside.group_stats(keeper)[0].scheduled == 12)
+        async for _ in each_window(tab, url, screenshots, "scheduled-jobs"):
+            row = await columns(tab, "jobs")
+            assert (row["Pending"], row["Oldest"]) == ("0", "–")
+            assert row["Group"].endswith("12 scheduled, next due in 3 h")
+            assert (await texts(tab, "#subscribers .note"))[-1].endswith("next due in 3 h")
+            assert await texts(tab, "#jobs .warning, #subscribers .warning") == []
             assert await tab.value(SCROLLS_SIDEWAYS) is False
         assert tab.problems == []
 

@@ -5,6 +5,7 @@ import base64
 import io
 import json
 import os
+import time
 from itertools import batched
 
 import pytest
@@ -21,6 +22,7 @@ from plumtree_quic import (
 from plumtree_quic.admin import failed_jobs, permissions
 from plumtree_quic.admin.control_client import send_request, socket_path
 from plumtree_quic.cli import main
+from plumtree_quic.messages.delays import DUE_HEADER
 from plumtree_quic.node.keepers import jobs
 from tests.rigs.failed_jobs import broken_replica, declaring, fail_jobs
 from tests.rigs.other_user import GROUP
@@ -81,6 +83,23 @@ async def test_client_lists_reads_and_cancels(pki, tmp_path, client):
         assert await client.cancel_pending("g", [ids[0], str(ids[2]), "gone/1/1"]) == 2
         assert await pending_ids(node) == [ids[1], *ids[3:]]
         assert await client.cancel_pending("g") == 248
+
+
+async def test_due_times_reach_clients_and_the_command(pki, tmp_path, client, command):
+    async with declaring(pki, tmp_path) as node:
+        times = [int(time.time()) + offset_s for offset_s in (7_200, -7_200)]
+        for due_at in times:
+            await node.broadcast(b"", "orders", headers={DUE_HEADER: f"{due_at}000"})
+        await publish(node, 1)
+        assert [job.due_at for job in await client.pending("g")] == [*times, None]
+        lines = (await command("pending", "g"))[1].splitlines()
+        assert [line.partition(" due ")[2] for line in lines] == [
+            "in 2.0 hours",
+            "2.0 hours ago",
+            "",
+        ]
+        rows = map(json.loads, (await command("pending", "g", "--json"))[1].splitlines())
+        assert [round(row.get("due_in_s", 0) / 3_600) for row in rows] == [2, -2, 0]
 
 
 @pytest.mark.parametrize("kind", ["Client", "BlockingNode"])

@@ -292,6 +292,7 @@ async def test_prometheus_answers_every_dashboard_query_with_data(pki, tmp_path)
         suffix = " > 0" if title.startswith(quiet) else " or vector(0)"
         pending |= {(title, each.removesuffix(suffix)) for each in shown}
     async with incident(pki, tmp_path) as shop, prometheus(tmp_path, shop.addresses) as server:
+        await shop.schedule_a_job()
         deadline = time.monotonic() + WAIT_S
         while pending and time.monotonic() < deadline:
             await shop.cause_trouble()

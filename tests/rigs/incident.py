@@ -2,11 +2,13 @@
 
 import asyncio
 import contextlib
+import time
 
 import pytest
 
 from plumtree_quic import Node, NotCovered, PlumtreeConfig, QuicConfig, RemoteError, SqliteStore
 from plumtree_quic.admin.http import HttpServer
+from plumtree_quic.messages.delays import DUE_HEADER
 from tests.rigs.nodes import node, running
 from tests.rigs.pki import crl, utc
 from tests.rigs.waiting import WAIT_S, until
@@ -69,6 +71,11 @@ class Shop:
         )
         letters = before["dead_letters_published"] + 2
         await until(lambda: orders.stats()["dead_letters_published"] == letters)
+
+    async def schedule_a_job(self):
+        """Publish a job that is due in an hour."""
+        headers = {DUE_HEADER: str(int(1000 * (time.time() + 3_600)))}
+        await self.orders.broadcast(b"x", "orders", headers=headers)
 
     async def miss_a_confirmation(self):
         """Call `kept_by`, although no keeper is running."""

@@ -15,7 +15,13 @@ from plumtree_quic.errors import WireError
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.copies import RecordPage, RecordRow
 from plumtree_quic.messages.groups import Report
-from plumtree_quic.messages.keepers import MAX_AWAITED_GROUPS, Age, Declaration, Progress
+from plumtree_quic.messages.keepers import (
+    MAX_AWAITED_GROUPS,
+    MAX_RETRIES,
+    Age,
+    Declaration,
+    Progress,
+)
 from plumtree_quic.wire import copies, groups, keepers, outbox, values
 from tests.wire import test_keepers as base
 from tests.wire.test_keepers import API, ROWS, STREAM
@@ -158,6 +164,19 @@ def test_invalid_field_is_rejected(position):
 def test_arbitrary_field_raises_only_wire_error(position, value):
     with contextlib.suppress(WireError):
         read_with(position, value)
+
+
+def test_answer_about_sleeping_jobs_round_trips_and_is_validated():
+    def answer_with(*retries):
+        progress = Progress(STREAM, 3, 9, kept=(), retries=retries)
+        return attrs.evolve(EXAMPLES["answer"], progress=(progress,), refuses_delays=True)
+
+    answer = answer_with((3, 5_000), (9, 4_000))
+    assert keepers.read_answer(keepers.pack_answer(answer)) == answer
+    invalid = [[(2, 1)], [(10, 1)], [(3,)], [(3, 1)] * (MAX_RETRIES + 1)]
+    for retries in invalid + [[(3, each)] for each in NOT_TIMES]:
+        with pytest.raises(WireError):
+            keepers.read_answer(keepers.pack_answer(answer_with(*retries)))
 
 
 def test_record_has_one_bit_for_each_group_in_both_fields():

@@ -112,15 +112,20 @@ def test_ledger_of_an_invalid_handler_is_rejected(handler):
         codec.read_ledger(codec.pack_ledger(attrs.evolve(LEDGER, handler=handler)))
 
 
-def test_largest_answer_fits_in_one_frame():
+@pytest.mark.parametrize("has_retries", [False, True])
+def test_largest_answer_fits_in_one_frame(has_retries):
     stream, share = (STREAM[0], MAX_EPOCH), keepers.MAX_RANGES // keepers.MAX_QUESTIONS
+    share //= 2 if has_retries else 1
     ranges = ((MAX_SEQ, MAX_SEQ),) * share
     size = keepers.MAX_SHAPE_BYTES // keepers.MAX_SHAPE_PATTERNS + 1
     age = keepers.Age(MAX_MILLISECONDS, MAX_MILLISECONDS)
     progress = Progress(stream, MAX_SEQ, MAX_SEQ, 2 * ranges, ranges, ranges, ranges[: share // 2])
+    retries = ((MAX_SEQ, MAX_MILLISECONDS),) * (keepers.MAX_RETRIES // keepers.MAX_QUESTIONS)
     answer = attrs.evolve(
         ANSWER,
-        progress=(progress,) * keepers.MAX_QUESTIONS,
+        refuses_delays=True,
+        progress=(progress._replace(retries=retries if has_retries else ()),)
+        * keepers.MAX_QUESTIONS,
         announced=((Mark(stream, stream, Suspicion.POISON), ranges[:1]),) * keepers.MAX_ANNOUNCED,
         shape=Shape(("t" * size,) * keepers.MAX_SHAPE_PATTERNS, (), is_named=True, age=age),
         idle_s=MAX_SEQ,

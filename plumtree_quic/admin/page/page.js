@@ -351,12 +351,17 @@ function confirmationRow(group) {
     numberCell(number(group.unconfirmed), recent > 0 || group.is_failing));
 }
 
+function scheduledFact({ scheduled, next_due_s: seconds }) {
+  return scheduled && `${number(scheduled)} scheduled, next due in ${duration(Math.max(1, seconds))}`;
+}
+
 // A group for which this node keeps jobs, as a publisher or a keeper.
 function jobsRow(kept) {
   const facts = [
     plural(kept.replicas, "replica"),
     kept.is_declared ? `outbox ${number(100 * kept.used)}% full`
       : kept.pending && `${number(100 * kept.used)}% of retention used`,
+    scheduledFact(kept),
     kept.canceled && `${number(kept.canceled)} canceled`,
   ];
   return element("tr", { "data-key": kept.name },
@@ -410,6 +415,7 @@ function groupEntry(group) {
     group.lent && `${number(group.lent)} lent`,
     group.borrowed && `${number(group.borrowed)} borrowed`,
     group.retrying && `${number(group.retrying)} waiting for a retry`,
+    scheduledFact(group),
     group.waits_for?.length && `waiting for ${nameList(group.waits_for.map(makeLabeler()))} to stop`,
     backlog && `oldest message ${number(group.oldest_s, 1)} s`,
   ];

@@ -14,6 +14,7 @@ from plumtree_quic.driver.streams import Streams
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.delays import DUE_HEADER
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keys import KeyRef
 from plumtree_quic.messages.signed import Bundle, Range
@@ -25,6 +26,7 @@ READ_BYTES = 64 << 10
 READ_RETRY_S = 1.0
 # A scan yields this many messages at a time, so that adding them does not block the event loop.
 SCAN_MESSAGES = 1_000
+DUE_NAME = DUE_HEADER.encode()
 
 
 @attrs.define(eq=False, repr=False)
@@ -34,12 +36,14 @@ class Archive:
     Attributes:
         outbox: set once it is open.
         read_failed_at: when a read from the store last failed.
+        unread: the indexed bundles that can have delayed jobs, until delays.py has read them.
     """
 
     _streams: Streams
     _store: MessageStore | None
     outbox: Outbox | None = None
     read_failed_at: float = -inf
+    unread: dict[tuple[Process, int], Bundle] = attrs.field(factory=dict)
     # The messages that can be retained, and yet be useless to a replica: the large ones whose last
     # chunk came before another, and for each key and topic, the first and last private one.
     _large: set[tuple[Process, Range]] = attrs.field(factory=set)
@@ -111,7 +115,11 @@ class Archive:
     def index(self, bundle: Bundle, index: TopicIndex) -> None:
         """Add a bundle's messages to `index`. The first chunk stands for a large message."""
         stream = (bundle.origin, bundle.epoch)
-        for position, key_id in enumerate(bundle.topic_key_ids):
+        extras = bundle.extras
+        may_be_delayed = extras.topic_key_ids or (extras.has_headers and DUE_NAME in bundle.raw)
+        if may_be_delayed and not bundle.chunk_index:
+            self.unread[stream, bundle.first] = bundle
+        for position, key_id in enumerate(extras.topic_key_ids):
             if key_id:
                 topic = bundle.topics[position]
                 first, last = self._private.get((stream, key_id, topic), bundle.chunk_range)

@@ -9,6 +9,7 @@ from math import inf
 import attrs
 
 from plumtree_quic.driver.auth.trust import Trust
+from plumtree_quic.driver.clocks import wall_ms
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
@@ -60,6 +61,8 @@ class Courier:
         while True:
             self.wake.clear()
             self._before_offer()
+            if group.ledger.pending.asleep:
+                group.wake_due(wall_ms(), time.monotonic())
             if (target := group.choose(time.monotonic(), self._is_linked)) is not None:
                 try:
                     if (due := group.next_due()) is not None:

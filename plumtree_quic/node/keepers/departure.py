@@ -42,7 +42,7 @@ class Departure:
 
     def is_handing_over(self) -> bool:
         """Whether replicas or keepers may yet take over pending messages. This asks them."""
-        self._holdings.flush()
+        self._holdings.update_times()
         if not self._holdings.is_loaded:
             return True  # it is not known yet what is pending
         now = time.monotonic()
@@ -83,6 +83,7 @@ class Departure:
             return has_hope and (is_progressing or not group.problem(now))
         # Without the results, the next process could offer finished jobs to a new replica.
         awaits_results = is_progressing and group.ledger.shape.age is not None
+        awaits_results &= bool(group.ledger.pending.awake)
         return awaits_results or (is_at_risk and not group.problem(now))
 
     def _is_refused_by_all(self, group: KeptGroup) -> bool:
@@ -109,7 +110,9 @@ class Departure:
                 declared = group.ledger.declared
                 # Otherwise, the other keepers offer its jobs meanwhile.
                 if declared is None or not declared.peers.known:
-                    _log_unserved(group, jobs.size(), "they stay in the store")
+                    awake = group.ledger.pending.awake
+                    count = sum(size_of(awake.inside(at, jobs[at].ranges())) for at in jobs)
+                    _log_unserved(group, count, "they stay in the store")
             return None
         error = self._find_stranded(at_risk)
         self._abandon_declared()

@@ -24,6 +24,7 @@ from plumtree_quic.proto.groups.sets import SeqSets
 from plumtree_quic.proto.keepers.declared import DeclaredGroup
 from plumtree_quic.proto.keepers.directory import Directory
 from plumtree_quic.proto.keepers.group_jobs import GroupJobs
+from plumtree_quic.proto.keepers.pending import PendingJobs
 from plumtree_quic.store.contract import StoredBundle
 
 # Retries are published concurrently, so that they share a commit.
@@ -59,7 +60,7 @@ class Jobs:
             if not (jobs.declared or jobs.ledgers or name in ungreeted):
                 raise unknown_group_error(name)
             if all(each.is_loaded for each in ([jobs.declared] if jobs.declared else jobs.ledgers)):
-                self._holdings.flush()
+                self._holdings.update_times()
                 for ledger in jobs.ledgers:
                     self._holdings.drop_unheld(ledger, ledger.unlogged)
                 return jobs
@@ -140,14 +141,14 @@ class Jobs:
         if (declared := self._directory.declared.get(group.name)) is None:
             ledgers = [each.ledger for each in self._directory.named(group.name)]
             return {
-                "pending_ids": _id_ranges(*(each.pending for each in ledgers)),
+                **_pending_ids([each.pending for each in ledgers]),
                 "failed_ids": _id_ranges(*(each.failed for each in ledgers)),
                 # If it counts as declared nevertheless, its record is corrupt.
                 "is_loaded": not group.is_declared and all(each.is_loaded for each in ledgers),
             }
         pending = [declared.pending, *(each.pending for each in declared.ledgers)]
         return {
-            "pending_ids": _id_ranges(*pending),
+            **_pending_ids(pending),
             "failed_ids": _id_ranges(self._directory.jobs_of(group.name).failed()),
             "is_loaded": declared.is_loaded,
         }
@@ -155,7 +156,11 @@ class Jobs:
     # --- contents ---------------------------------------------------------------------------------
 
     async def list_jobs(
-        self, jobs: SeqSets[Process], limit: int | None, info: type[_Info]
+        self,
+        jobs: SeqSets[Process],
+        limit: int | None,
+        info: type[_Info],
+        due_at: Callable[[Process, int], float | None] = lambda *_: None,
     ) -> list[_Info]:
         """Return the oldest of these jobs."""
         found = []
@@ -169,7 +174,8 @@ class Jobs:
                 topics = wire.topics_of(bundle) if spans else []
                 for seq in (seq for first, last in spans for seq in range(first, last + 1)):
                     job_id = MessageId(origin, bundle.epoch, seq)
-                    found.append(info(job_id, topics[seq - bundle.first], bundle.signed_at / 1000))
+                    topic = topics[seq - bundle.first]
+                    found.append(info(job_id, topic, bundle.signed_at / 1000, due_at(stream, seq)))
                     count += 1
                     if not count % SLICE_IDS:
                         await asyncio.sleep(0)
@@ -237,6 +243,14 @@ class Jobs:
                     batch = {}
                     size = 0
         yield batch.values()
+
+
+def _pending_ids(sets: Sequence[PendingJobs]) -> dict[str, object]:
+    asleep: SeqSets[Process] = SeqSets()
+    for jobs in (each for each in sets if each.asleep):
+        asleep.merge((stream, jobs.outside(stream, [jobs.awake])) for stream in jobs)
+    awake = (each.awake for each in sets)
+    return {"pending_ids": _id_ranges(*awake), "scheduled_ids": _id_ranges(asleep)}
 
 
 def _id_ranges(*sets: SeqSets[Process]) -> list[tuple[str, list[Range]]]:

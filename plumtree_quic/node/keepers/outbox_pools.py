@@ -29,9 +29,13 @@ NO_GROUP: Holders = frozenset()
 
 @structs.define(eq=False)
 class Pool:
-    """The rows with the same holders. `seqs` has their messages, and `count` their jobs."""
+    """The rows with the same holders. `seqs` has their messages, and `count` their jobs.
+
+    See `Outbox.postpone` for `is_postponed`.
+    """
 
     holders: Holders
+    is_postponed: bool = False
     count: int = 0
     size: int = 0
     seqs: SeqSets[Process] = attrs.field(factory=SeqSets)
@@ -52,15 +56,18 @@ class Pools:
 
     count: int = 0
     size: int = 0
-    _by_holders: dict[Holders, Pool] = attrs.field(factory=dict)
+    _by_holders: dict[tuple[Holders, bool], Pool] = attrs.field(factory=dict)
 
     def __iter__(self) -> Iterator[Pool]:
         return iter(self._by_holders.values())
 
-    def add(self, holders: Holders, stream: Process, row: OutboxRow, count: int) -> Pool:
+    def add(
+        self, holders: Holders, stream: Process, row: OutboxRow, count: int, *, is_postponed: bool
+    ) -> Pool:
         """Add a row with `count` jobs, and return its pool."""
-        if (pool := self._by_holders.get(holders)) is None:
-            pool = self._by_holders[holders] = Pool(holders)
+        key = (holders, is_postponed)
+        if (pool := self._by_holders.get(key)) is None:
+            pool = self._by_holders[key] = Pool(*key)
         pool.seqs[stream].add(row.first, row.last)
         self._account(pool, count, row.size + ENTRY_OVERHEAD_BYTES)
         return pool
@@ -70,7 +77,7 @@ class Pools:
         pool.seqs.remove(stream, ((row.first, row.last),))
         self._account(pool, -count, -row.size - ENTRY_OVERHEAD_BYTES)
         if not pool.seqs:
-            del self._by_holders[pool.holders]
+            del self._by_holders[pool.holders, pool.is_postponed]
 
     def _account(self, pool: Pool, count: int, size: int) -> None:
         pool.count += count

@@ -216,4 +216,4 @@ class OutboxWait:
 
 
 def _is_working(group: KeptGroup, now: float) -> bool:
-    return group.pace.is_worth_waiting_for(now, has_pending=bool(group.ledger.pending))
+    return group.pace.is_worth_waiting_for(now, has_pending=bool(group.ledger.pending.awake))

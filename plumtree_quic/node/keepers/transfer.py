@@ -254,6 +254,7 @@ class Transfer:
         self._outbox.adopted.unconfirmed.add(stream, self._copied.inside(stream, [span]))
         self._outbox.adopted.is_changed = True
         self._outbox.touched[stream].add(*span)
+        holdings.update_times()
         holdings.update_outbox()
         return ticket
 

@@ -13,6 +13,9 @@ from typing import TYPE_CHECKING
 
 import attrs
 
+from plumtree_quic.messages.groups import Process
+from plumtree_quic.proto.groups.sets import SeqSets
+
 if TYPE_CHECKING:
     from plumtree_quic.proto.groups.backlog import Entry, Parcel
 
@@ -42,10 +45,12 @@ class Sleepers:
     Attributes:
         entries: the jobs, and the parcel of each.
         size: the size of those parcels. One job keeps its whole parcel in memory.
+        retrying: the jobs that have failed before. Keepers cannot read their times from a header.
     """
 
     entries: dict[Entry, Parcel] = attrs.field(factory=dict)
     size: int = 0
+    retrying: SeqSets[Process] = attrs.field(factory=SeqSets)
     _counts: Counter[Parcel] = attrs.field(factory=Counter)
     # Outdated items stay until they reach the top.
     _heap: list[tuple[int, int, Entry]] = attrs.field(factory=list)
@@ -64,6 +69,8 @@ class Sleepers:
         """Let a job that is awake sleep until its `due_ms`."""
         entry.is_asleep = True
         self.entries[entry] = parcel
+        if entry.attempts:
+            self.retrying[entry.stream].add(entry.seq, entry.seq)
         if parcel not in self._counts:
             self.size += parcel.size
         self._counts[parcel] += 1
@@ -73,6 +80,7 @@ class Sleepers:
         """End a job's sleep."""
         entry.is_asleep = False
         parcel = self.entries.pop(entry)
+        self.retrying.remove(entry.stream, [(entry.seq, entry.seq)])
         self._counts[parcel] -= 1
         if not self._counts[parcel]:
             del self._counts[parcel]

@@ -449,6 +449,8 @@ class Directory:
         else:
             kept_s = kept_for_s(ledger.shape.age, group.seen_at + self.unix_offset_s)
         is_overdue = now > max(group.seen_at + kept_s, self.expires_from)
+        if is_overdue and (due_ms := ledger.pending.last_due_ms):
+            is_overdue = now + self.unix_offset_s > due_ms / 1000 + kept_s
         # Its notice would open it again, and finished jobs that are still retained would run again.
         if is_overdue and not self._is_remembered(ledger):
             return f"has had no replica for {(now - group.seen_at) / 60:,.0f} minutes"

@@ -28,6 +28,13 @@ class GroupJobs:
             )
         return pending
 
+    def due_at(self, stream: Process, seq: int) -> float | None:
+        """Return the Unix time at which a pending job is due, if it has slept."""
+        owners = filter(None, [self.declared, *self.ledgers])
+        return (
+            max((each.pending.due_ms((stream, seq)) for each in owners), default=0) / 1000 or None
+        )
+
     def failed(self) -> SeqSets[Process]:
         """Return the jobs that can be retried. Replicas can have more topics than are declared."""
         declared = [self.declared.failed] if self.declared is not None else []

@@ -23,11 +23,12 @@ from plumtree_quic.messages.groups import Mark, MarkRanges, Process, SeqRanges, 
 from plumtree_quic.messages.keepers import MAX_RANGES, Inquiry, Progress, SavedLedger, Shape
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.groups.sets import SeqSets, size_of
+from plumtree_quic.proto.keepers.pending import Job, PendingJobs
 
 if TYPE_CHECKING:
     from plumtree_quic.proto.keepers.declared import DeclaredGroup
 
-# After a crash, this many of the oldest pending messages of each stream count as taken over.
+# After a crash, this many of the oldest awake messages of each stream count as taken over.
 MAX_TAKEN_OVER = 1_000
 # Every crash adds marks. Beyond this many ranges, only those that fit in an offer are kept.
 MAX_MARKED_RANGES = 10 * MAX_RANGES
@@ -44,12 +45,14 @@ class Host:
         is_own: whether a stream was published from this node's outbox.
         lists_failures: whether a stream's publisher is running, and lists its failed jobs.
         may_read: whether the policy lets an identity read a topic.
+        postpone: makes a job's retention count from a Unix time in milliseconds.
         taken: the jobs that a replica of any group has finished.
     """
 
     is_own: Callable[[Process], bool] = lambda _: False
     lists_failures: Callable[[Process], bool] = lambda _: False
     may_read: Callable[[NodeId, str], bool] = lambda *_: True
+    postpone: Callable[[Process, int, int], None] = lambda *_: None
     taken: SeqSets[Process] = attrs.field(factory=SeqSets)
 
 
@@ -101,7 +104,7 @@ class Ledger:
     lost: Counter[str]
     host: Host = attrs.field(factory=Host)
     begins_at: int = 0
-    pending: SeqSets[Process] = attrs.field(factory=SeqSets)
+    pending: PendingJobs = attrs.field(factory=PendingJobs)
     done: SeqSets[Process] = attrs.field(factory=SeqSets)
     dropped: SeqSets[Process] = attrs.field(factory=SeqSets)
     dead_lettered: SeqSets[Process] = attrs.field(factory=SeqSets)
@@ -292,6 +295,15 @@ class Ledger:
             self.declared.finish(stream, done, dropped)
             self.declared.note_dead_lettered(stream, progress.dead_lettered)
 
+    def note_retries(self, progress: Progress) -> bool:
+        """See `PendingJobs.note_retries`."""
+        for seq, due_ms in progress.retries:
+            if due_ms != self.pending.due_ms((progress.stream, seq)):
+                self.host.postpone(progress.stream, seq, due_ms)
+        if self.declared is not None:
+            self.declared.pending.note_retries(progress)
+        return self.pending.note_retries(progress)
+
     def _note_failures(
         self, stream: Process, dropped: Sequence[Range], dead_lettered: Sequence[Range]
     ) -> None:
@@ -440,7 +452,7 @@ class Ledger:
             for mark, ranges in announced
             if mark.stream in self.pending
         )
-        for stream, pending in self.pending.items():
+        for stream, pending in self.pending.awake.items():
             remaining = MAX_TAKEN_OVER
             for first, last in pending.within(1, pending.cutoff(1, MAX_TAKEN_OVER)):
                 end = min(last, first + remaining - 1)
@@ -453,11 +465,20 @@ class Ledger:
             self.marks.merge(worst)
         self.is_changed = True
 
+    def on_woken(self, jobs: Sequence[Job]) -> None:
+        """Remove the guess that these jobs had started. A mark can span jobs that sleep."""
+        woken: SeqSets[Process] = SeqSets()
+        woken.merge((stream, [(seq, seq)]) for stream, seq in jobs)
+        for mark in list(self.marks):
+            if mark.level is Suspicion.TAKEN_OVER and mark.stream in woken:
+                self.marks.remove(mark, woken[mark.stream].ranges())
+
     def prune_marks(self, alive: Iterable[Process]) -> None:
         """Remove the marks of finished messages, and of replicas that had not failed after all."""
         returned = set(alive)
         for mark, seqs in list(self.marks.items()):
-            pending = self.pending.get(mark.stream)
+            is_guess = mark.level is Suspicion.TAKEN_OVER
+            pending = (self.pending.awake if is_guess else self.pending).get(mark.stream)
             if mark.replica in returned or pending is None:
                 del self.marks[mark]
                 continue
@@ -494,11 +515,10 @@ class Ledger:
             for stream, seqs in self.pending.items()
             if holder is not None
         )
-        owed = self.pending
-        if self.unreported:
-            owed = SeqSets()
-            for sets in (self.pending, self.unreported):
-                owed.merge((stream, seqs.ranges()) for stream, seqs in sets.items())
+        owed: SeqSets[Process] = self.pending
+        if self.unreported or self.confirmed:
+            owed = self._unconfirmed(self.pending)
+            owed.include(self.unreported)
         pending = owed.rows(MAX_RANGES)
         unlisted_count = owed.size() - sum(size_of(ranges) for _, ranges in pending)
         return SavedLedger(
@@ -514,6 +534,12 @@ class Ledger:
             begins_at=self.begins_at,
             is_rolling_out=self.is_rolling_out,
         )
+
+    def _unconfirmed(self, jobs: SeqSets[Process]) -> SeqSets[Process]:
+        """Confirmed jobs have no rows, so the next process would take them for lost, or for due."""
+        unconfirmed: SeqSets[Process] = SeqSets()
+        unconfirmed.merge((stream, jobs.outside(stream, [self.confirmed])) for stream in jobs)
+        return unconfirmed
 
     @classmethod
     def restore(
@@ -547,7 +573,8 @@ class Ledger:
             listed_count = sum(size_of(ranges) for _, ranges in saved.pending)
             found_count = sum(
                 each.size
-                for (_, epoch), each in (*self.pending.items(), *self._finished.items())
+                for jobs in (self.pending, self._finished)
+                for (_, epoch), each in self._unconfirmed(jobs).items()
                 if epoch != local_epoch
             )
             self.lost["expired"] += max(0, listed_count + saved.unlisted_count - found_count)
