@@ -369,7 +369,7 @@ async def test_delayed_job_shares_its_bundle_only_with_little_else():
         assert await bundle_count(large(), LOCAL.enqueue(api, "job", delay=60), large()) == 3
         assert await bundle_count(large(), LOCAL.enqueue(api, "job"), large()) == 1
         for job in ("small", "x" * 1_000):
-            assert await bundle_count(*(LOCAL.enqueue(api, job, delay=60) for _ in range(70))) <= 10
+            assert await bundle_count(*(LOCAL.enqueue(api, job, delay=60) for _ in range(70))) <= 5
 
 
 # --- without keepers ------------------------------------------------------------------------------
