@@ -109,14 +109,14 @@ class Replacements:
         history.disk_losses.append(Event("lost disk", [name], lost_at, deployment.now()))
 
     async def until_drained(self, timeout_s):
-        """Wait until no keeper has a pending or failed job, whether or not it was confirmed."""
+        """Wait until no keeper has a pending, sleeping or failed job, confirmed or not."""
         deployment = self._deployment
         deadline = deployment.now() + timeout_s
         while left := [
             f"{process.name} still has {group}"
             for process in deployment.serving(ARCHIVE)
             for group in inside.kept_group_stats(deployment.nodes[process])
-            if group.pending or group.failed
+            if group.pending or group.scheduled or group.failed
         ]:
             if deployment.now() > deadline:
                 self._history.violations += [("keepers drain", text) for text in left]
