@@ -330,6 +330,23 @@ async def test_only_an_older_worker_of_the_queue_itself_stops_delays(monkeypatch
         await CHARGES.enqueue(api, "job", delay=60)
 
 
+@pytest.mark.parametrize("queue", [CHARGES, LOCAL], ids=["keepers", "no keepers"])
+@virtual
+async def test_too_many_sleeping_jobs_stop_only_delays(queue):
+    async with shop(queue, group_max_messages=400) as (_, _, api, ran):
+        count = 0
+        with pytest.raises(NotSent, match="too many of its jobs are waiting"):  # noqa: PT012
+            while count < 100:
+                await queue.enqueue(api, "later", delay=30)
+                count += 1
+                await asyncio.sleep(0.1)
+        await queue.enqueue(api, "now")
+        await asyncio.sleep(45)
+        assert count >= 50
+        assert ran == ["now"] + ["later"] * count
+        await queue.enqueue(api, "again", delay=1)
+
+
 @virtual
 async def test_letters_replays_and_retries_of_a_delayed_job_are_not_checked(monkeypatch):
     async with cluster(0) as net:
