@@ -1,6 +1,7 @@
 """What `Queue.enqueue` passes to a node, directly or through a client."""
 
 import re
+import time
 from collections.abc import Collection, Mapping
 from typing import Self
 
@@ -8,10 +9,12 @@ from plumtree_quic import structs
 from plumtree_quic.api.work import IDENTITY_PATH, check_group_name
 from plumtree_quic.config.arguments import check_count, check_topic, invalid_argument
 from plumtree_quic.errors import ConfigError, NotSent
-from plumtree_quic.messages.delays import DUE_HEADER
+from plumtree_quic.messages.delays import DUE_HEADER, due_ms_of
 
 # It must be neither a pattern nor a list, in a policy or in the `keep_for` setting.
 _TOPIC = re.compile(r"[A-Za-z0-9._-][A-Za-z0-9._/-]*")
+# September 2001. A smaller number was not written by `enqueue`, and may be meant as seconds.
+_MIN_DUE_MS = 10**12
 
 
 @structs.frozen
@@ -66,8 +69,13 @@ class Job:
             return
         if not isinstance(self.headers, Mapping):
             raise invalid_argument("headers", self.headers, "a mapping of strings")
-        if DUE_HEADER in self.headers:
+        if (text := self.headers.get(DUE_HEADER)) is None:
+            return
+        # A worker may pass on the headers of a delayed job, whose time has then passed.
+        due_ms = due_ms_of(self.headers) if isinstance(text, str) else 0
+        if not _MIN_DUE_MS <= due_ms <= 1000 * time.time():
             raise ConfigError(f"the header {DUE_HEADER!r} is reserved; pass delay or at instead")
+        self.headers = {name: each for name, each in self.headers.items() if name != DUE_HEADER}
 
 
 def not_sent(route: Route, reason: object) -> NotSent:

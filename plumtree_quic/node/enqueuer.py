@@ -190,8 +190,11 @@ class Enqueuer:
             is_starting = self._uptime_s() < MEMBER_LIST_TIMEOUT_S
             may_recover = census.keeper_count + census.suspect_count >= route.copies
             if not ((is_starting or may_recover) and (left_s := _time_left(deadline))):
-                needed = f"it needs {route.copies} running instances of {route.keepers}"
-                raise not_sent(route, f"{needed}, but this node sees {census.keeper_count}")
+                raise not_sent(
+                    route,
+                    f"it needs {route.copies} running instances of {route.keepers}, but this node "
+                    f"sees {census.keeper_count}; start them, or declare it with keepers=None",
+                )
             await self._state.peer_waiters.wait(min(left_s, POLL_INTERVAL_S))
             census = self._census(route, queue)
         if time.monotonic() < queue.paused_until:

@@ -13,6 +13,7 @@ from plumtree_quic import (
     ConfigError,
     GiveUp,
     MemoryStore,
+    Message,
     MessageTooLarge,
     NotAllowed,
     NotCovered,
@@ -94,6 +95,8 @@ def test_invalid_declaration_is_rejected(change, text):
 async def test_invalid_call_is_rejected_before_anything_is_sent():
     now = datetime.datetime.fromtimestamp(time.time(), datetime.UTC)
     delays = (-1, math.nan, True, False, "5", datetime.timedelta(seconds=-1))
+    in_a_day = int(time.time()) + DAY_S
+    own_times = ("tomorrow", str(in_a_day), str(1000 * in_a_day), 1)
     mistakes = [
         *(({"delay": each}, "delay=") for each in delays),
         *(({"delay": each}, "at most 7 days") for each in (7 * DAY_S + 1, 1e308, math.inf)),
@@ -101,7 +104,7 @@ async def test_invalid_call_is_rejected_before_anything_is_sent():
         ({"at": now.replace(tzinfo=None)}, "time zone"),
         ({"at": time.time()}, "time zone"),
         ({"at": now, "delay": 0}, "cannot be combined"),
-        ({"headers": {DUE_HEADER: "1"}}, "reserved"),
+        *(({"headers": {DUE_HEADER: each}}, "reserved") for each in own_times),
         ({"headers": ["a"]}, "headers="),
         ({"headers": {"a": "x" * 1_000}}, "a retry adds its own"),
         ({"timeout": -1}, "timeout="),
@@ -166,6 +169,25 @@ async def test_delay_and_time_are_honored():
         for expected in (["past"], ["past", "delay"], ["past", "delay", "at"]):
             await asyncio.sleep(9)
             assert ran == expected
+
+
+@virtual
+async def test_worker_can_pass_on_the_headers_of_a_delayed_job():
+    queue = Queue("steps", int, publishers="billing", workers="billing", keepers=None)
+    seen = []
+    async with cluster(0) as net:
+        node = net.node("billing")
+
+        @queue.worker(node)
+        async def step(number: int, message: Message) -> None:
+            seen.append(set(message.headers))
+            if number:
+                await queue.enqueue(node, number - 1, headers=message.headers)
+
+        await node.start()
+        await queue.enqueue(node, 1, delay=5, headers={"tenant": "a"})
+        await asyncio.sleep(10)
+        assert seen == [{"tenant", DUE_HEADER}, {"tenant"}]
 
 
 @virtual
