@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import os
 
 import pytest
@@ -31,6 +32,13 @@ from tests.rigs.waiting import WAIT_S, until
 
 ORDERS = Queue("orders", str, publishers="a", workers="w", copies=1, group="g")
 LOCAL = Queue("orders", str, publishers="a", workers="w", keepers=None, group="g")
+
+
+@pytest.fixture(autouse=True)
+def _independent_of_real_time(monkeypatch):
+    """Calls wait for keepers as on a new node, and clients wait for their node's own timeout."""
+    monkeypatch.setattr("plumtree_quic.node.enqueuer.MEMBER_LIST_TIMEOUT_S", math.inf)
+    monkeypatch.setattr(connection, "_TIMEOUT_GRACE_S", WAIT_S)
 
 
 @pytest.fixture
