@@ -3,6 +3,7 @@
 import asyncio
 import json
 import re
+import time
 
 import pytest
 
@@ -52,6 +53,8 @@ def values_at(document, path):
 
 
 def has_type(value, description):
+    if description.endswith(" or null"):
+        return value is None or has_type(value, description.removesuffix(" or null"))
     outer, _, inner = description.partition(" of ")
     if type(value) not in TYPES[outer]:
         return False
@@ -126,6 +129,12 @@ async def test_commands_print_the_promised_keys(pki, tmp_path, capsys, monkeypat
                 ["discarded"],
             ]
             printed["Changing jobs"] = [canceled | retried | discarded]
+
+            due_ms = int(1000 * (time.time() + 3600))
+            await node.broadcast(b"", "orders", headers={"job.due": str(due_ms)})
+            await until(lambda: inside.kept_group_stats(node)[0].scheduled == 1)
+            printed["Due times"] = [each for each in await run("pending g") if "due_in_s" in each]
+            printed["status"] = [*printed["status"], *await run("status")]
 
             stopped_instance = tmp_path / "worker-2"
             stopped_instance.mkdir()
