@@ -9,8 +9,9 @@ these before its own messages. It returns those that have had no slot for MAX_WA
 has started nothing for as long may hang, so it gets retries only from one whose calls keep failing.
 
 Such a failing owner would use up its retries long before slow calls end elsewhere. Its retries
-therefore wait, without a slot, while an untried replica is not on probation. It runs one of them
-itself after each MAX_WAIT_S without a call, in case it has recovered or the others hang.
+therefore wait without a slot, also through a change of replicas, while an untried replica is not on
+probation. It runs one of them itself after each MAX_WAIT_S without a call, in case it has recovered
+or the others hang.
 
 `Report.retries` tells the others of each released message. A count is only a hint: if it is lost,
 the message gets more attempts, but each replica's own count still ends them.
@@ -41,7 +42,7 @@ class Retries:
     """The retries of one replica. In every method, `peers` are the other active replicas.
 
     Args:
-        may_share: whether the replica may lend and borrow now.
+        may_share, is_staying: see `Loans`.
         max_early: how many rows to keep for messages that have yet to arrive.
 
     Attributes:
@@ -54,6 +55,7 @@ class Retries:
     _assigner: Assigner
     _loans: Loans
     _may_share: Callable[[], bool]
+    _is_staying: Callable[[], bool]
     _max_early: int
     is_used: bool = False
     early: dict[tuple[Process, int], Retry] = attrs.field(factory=dict)
@@ -73,14 +75,15 @@ class Retries:
     def can_move(self, backlog: Backlog, entry: Entry, peers: Sequence[Peer], now: float) -> bool:
         """Whether a running message should be released, now that its retry is due."""
         entry.retry_at = now
-        untried = self._find_untried(backlog, entry, peers, now)
         if not self._assigner.has_other_owner(entry):
+            untried = self._find_untried(backlog, entry, peers, now)
             return bool(self._choose(entry, untried) or self._must_wait(untried))
         # The owner may have tried it, but passes it on.
         owner = self._assigner.owner_of(entry)
         is_failing = self._loans.probation.is_failing
-        return self._may_share() and any(
-            peer.node_id == owner and self._may_take(peer, entry, now)
+        may_release = self._is_staying() if is_failing else self._may_share()
+        return may_release and any(
+            peer.node_id == owner and _takes_retries(peer, now)
             for peer in peers
             if peer.latest and (is_failing or not peer.latest.is_slow)
         )
@@ -119,14 +122,11 @@ class Retries:
     def _find_untried(
         self, backlog: Backlog, entry: Entry, peers: Sequence[Peer], now: float
     ) -> list[Peer]:
-        if backlog.suspicion_of(entry) > Suspicion.TAKEN_OVER or not self._may_share():
+        if backlog.suspicion_of(entry) > Suspicion.TAKEN_OVER or not self._is_staying():
             return []
         untried = (peer for peer in peers if peer.node_id not in entry.tried)
-        return [peer for peer in untried if self._may_take(peer, entry, now)]
-
-    def _may_take(self, peer: Peer, entry: Entry, now: float) -> bool:
-        is_responsive = now < peer.heard_at + QUIET_S
-        return is_responsive and peer.takes_retries and self._loans.can_run(peer, entry)
+        willing = (peer for peer in untried if _takes_retries(peer, now))
+        return [peer for peer in willing if self._loans.can_run(peer, entry)]
 
     def _has_room(self, peer: Peer) -> bool:
         latest = peer.latest
@@ -137,7 +137,7 @@ class Retries:
     def _choose(self, entry: Entry, untried: Sequence[Peer]) -> Peer | None:
         """Prefer replicas that are not on probation, and then those with a free slot."""
         ranks: dict[tuple[bool, bool], dict[NodeId, Peer]] = {}
-        for peer in filter(self._has_room, untried):
+        for peer in filter(self._has_room, untried) if self._may_share() else ():
             assert peer.latest is not None
             assert peer.node_id is not None
             is_idle = peer.latest.free_slots > self._loans.unanswered_count(peer)
@@ -194,3 +194,7 @@ class Retries:
     def trim(self, backlog: Backlog) -> None:
         """Forget the early rows of messages that were finished or declined before they arrived."""
         self.early = {key: row for key, row in self.early.items() if not backlog.has_received(*key)}
+
+
+def _takes_retries(peer: Peer, now: float) -> bool:
+    return peer.takes_retries and now < peer.heard_at + QUIET_S

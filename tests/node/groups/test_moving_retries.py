@@ -198,6 +198,39 @@ async def test_waiting_retries_survive_the_end_of_either_side(ending, victim):
 
 
 @virtual
+async def test_broken_worker_runs_no_retry_while_a_view_is_unconfirmed():
+    async with cluster(1) as net:
+        broken, healthy, third = await start_each(
+            net, [fails, None, None], retries=1, concurrency=9
+        )
+        sent = await publish(net[0], 20)
+        await asyncio.sleep(0.1)
+        with net.delay(1.0, third.node):
+            await third.stop()
+        await net.converged()
+        assert handled([healthy, third]) == sent
+        assert {each.attempt for each in broken.started} == {1}
+
+
+@virtual
+async def test_moved_retry_does_not_make_a_long_call_look_stuck():
+    async def work(worker, message):
+        if message.payload == b"000":
+            await asyncio.sleep(60.0)
+        else:
+            raise ConnectionError
+
+    async with cluster(1) as net:
+        first = await start(net, "w#1", work=work, retries=1, concurrency=20)
+        await publish(net[0], 1)
+        other = await start(net, "w#2", retries=1)
+        await publish(net[0], 6, first=1)
+        await asyncio.sleep(45.0)
+        assert 2 in {each.attempt for each in other.started}
+        assert "stuck" not in str(first.node.health())
+
+
+@virtual
 async def test_moving_retries_never_overlap_on_a_lossy_network():
     running, overlaps = set(), []
 
