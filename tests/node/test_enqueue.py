@@ -458,6 +458,22 @@ async def test_running_worker_holds_the_job_before_a_diskless_publisher_returns(
         assert "only in this node's memory" not in caplog.text
 
 
+@pytest.mark.parametrize("has_run", [False, True])
+@virtual
+async def test_last_worker_knows_that_a_diskless_publisher_took_nothing_along(caplog, has_run):
+    async with cluster(1) as net:
+        worker, _ = await start_worker(net, LOCAL)
+        await worker.ready()
+        async with net.node("api") as api:
+            await LOCAL.enqueue(api, "later", delay=30)
+            await asyncio.sleep(2)
+        await asyncio.sleep(40 if has_run else 5)
+        await worker.leave()
+        assert worker.stats()["group_dropped_abandoned"] == (not has_run)
+        await worker.shutdown()
+        assert "will run again" not in caplog.text
+
+
 @virtual
 async def test_jobs_on_the_publishers_disk_need_no_worker_and_survive_its_crash(caplog):
     async with cluster(0) as net:
