@@ -43,7 +43,7 @@ class Delays:
     def _read(self, waiting: SeqSets[Process], now_ms: int) -> None:
         outbox = self._archive.outbox
         assert outbox is not None
-        owners = [*self._directory.declared.values(), *(at.ledger for at in self._directory.groups)]
+        sets = self._directory.pending_sets()
         unread = self._archive.unread
         deadlines = {}
         for key, bundle in list(unread.items()):
@@ -52,12 +52,12 @@ class Delays:
                 continue
             # A publisher has no row for the jobs that keepers have confirmed.
             span = (first, bundle.last)
-            is_pending = any(each.pending.inside(stream, [span]) for each in owners)
+            is_pending = any(each.inside(stream, [span]) for each in sets)
             if is_pending or outbox.held(stream).covers(*span):
                 for seq, due_ms in self._due_times(stream, bundle):
                     outbox.postpone(stream, seq, due_ms)
-                    for owner in owners:
-                        owner.pending.delay(stream, seq, due_ms)
+                    for pending in sets:
+                        pending.delay(stream, seq, due_ms)
                 deadline = self._deadlines.get(key, now_ms + 1000 * MAX_WAIT_S)
                 if now_ms < deadline and self._is_incomplete(stream, bundle):
                     deadlines[key] = deadline

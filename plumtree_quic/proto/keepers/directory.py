@@ -32,6 +32,7 @@ from plumtree_quic.proto.keepers.group_jobs import GroupJobs
 from plumtree_quic.proto.keepers.kept_group import KeptGroup
 from plumtree_quic.proto.keepers.ledger import Host, Ledger, admits
 from plumtree_quic.proto.keepers.lifetime import MIN_KEPT_S, earliest, kept_for_s
+from plumtree_quic.proto.keepers.pending import PendingJobs
 
 MAX_LEDGERS = 1_024
 # More groups than a member record can list.
@@ -104,6 +105,11 @@ class Directory:
         for group in self.groups:
             by_name[group.ledger.name].append(group)
         return by_name
+
+    def pending_sets(self) -> list[PendingJobs]:
+        """Return the pending jobs of each declared group and each ledger."""
+        declared = [each.pending for each in self.declared.values()]
+        return declared + [each.ledger.pending for each in self.groups]
 
     def jobs_of(self, name: str, groups: Sequence[KeptGroup] | None = None) -> GroupJobs:
         """Return a group's jobs. Pass the result of `named` as `groups`, if it is at hand."""

@@ -411,11 +411,12 @@ async def test_job_whose_certificate_ends_runs_or_is_listed(is_revoked, is_deplo
             await vault.stop()
             await vault.add(1)
         await asyncio.sleep(20)
-        await asyncio.sleep(30)
         failed = await vault.keepers["a"].failed("g")
-        assert (len(failed), len(vault.calls)) == ((3, 0) if is_deployed else (0, 3))
+        assert len(failed) == (3 if is_deployed else 0)
         await vault.keepers["a"].retry_failed("g", [job.id for job in failed])
-        await asyncio.sleep(5)
+        await asyncio.sleep(10)
+        assert (vault.calls, vault.counts("scheduled")) == ([], [3, 3])
+        await asyncio.sleep(20)
         assert (vault.missing, vault.repeats) == ([], 0)
 
 
