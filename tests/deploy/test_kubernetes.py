@@ -6,6 +6,7 @@ clusterspiffeid.yaml next to this file, and cert-manager's against the field lis
 
 import os
 import re
+import runpy
 import subprocess
 import sys
 from base64 import b64decode
@@ -633,6 +634,13 @@ def test_confirmed_variant_changes_only_the_keepers_update_strategy():
     assert "updateStrategy" not in expected
     expected["updateStrategy"] = {"type": "OnDelete", "rollingUpdate": None}
     assert confirmed("StatefulSet") == {"keeper": expected}
+
+
+def test_confirmed_variants_queue_matches_the_keepers_declaration(monkeypatch):
+    env = environment(node_container(objects_of("confirmed/keeper")))
+    monkeypatch.setenv("POD_NAMESPACE", env["POD_NAMESPACE"])
+    queue = runpy.run_path(DIRECTORY / "confirmed" / "shop.py")["CHARGES"]
+    assert queue.keep_for == env["PLUMTREE_KEEP_FOR"]
 
 
 def test_confirmed_variants_selectors_match_only_their_own_workloads():
