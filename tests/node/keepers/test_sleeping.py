@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from plumtree_quic import MemoryStore, NotCovered, PlumtreeConfig
+from plumtree_quic import MemoryStore, NotCovered, PlumtreeConfig, StorageConfig
 from plumtree_quic.messages.delays import DUE_HEADER
 from plumtree_quic.node.groups.offers import Offers
 from plumtree_quic.proto.groups import answers
@@ -335,6 +335,24 @@ async def test_retention_counts_from_the_due_time(store):
         await shop.add(1)
         await asyncio.sleep(50)
         assert shop.calls == [1]
+
+
+@virtual
+async def test_group_with_only_sleeping_jobs_is_not_taken_for_hung_and_loses_none():
+    async with cluster(
+        0, config=PlumtreeConfig.lan(storage=StorageConfig(max_messages=100))
+    ) as net:
+        shop = Shop(net, call_s=0.5)
+        await shop.open(store=None)
+        await shop.add(1)
+        await delay(shop, 150, 20)
+        await asyncio.sleep(60)
+        await shop.publish(150, interval_s=0.001)  # these wait for room
+        await asyncio.sleep(40)
+        await shop.stop()
+        await shop.add(1)
+        await asyncio.sleep(60)
+        assert (shop.missing, shop.repeats, +shop.losses) == ([], 0, {})
 
 
 @virtual
