@@ -12,6 +12,9 @@ from plumtree_quic.observe.windows import WINDOW_S
 # Report a callback after this many consecutive errors (not tuned). A single error is normal,
 # because a handler may raise to reject a bad request.
 MIN_CONSECUTIVE_ERRORS = 5
+# The same number of jobs that still have retries count only if they span this long. Retries are
+# meant to absorb a shorter outage.
+MIN_RELEASED_S = 10.0
 # Report a callback that spends this long on one message while other messages wait. Not tuned.
 STUCK_S = 30.0
 # Report it after this long even if no message waits. Not tuned.
@@ -51,6 +54,8 @@ class CallbackMonitor:
 
     label: str
     _consecutive_errors: int = 0
+    _released_count: int = 0
+    _released_since: float = 0.0
     _error_type: str = ""
     _raised_at: float = 0.0
     _blocked_s: float = 0.0
@@ -61,12 +66,23 @@ class CallbackMonitor:
     def record_success(self) -> None:
         """Record a successful call."""
         self._consecutive_errors = 0
+        self._released_count = 0
 
     def record_error(self, error: BaseException, now: float) -> None:
         """Record a call that raised or returned an invalid result."""
         self._consecutive_errors += 1
         self._error_type = type(error).__name__
         self._raised_at = now
+
+    def record_released(self, error: BaseException, now: float) -> None:
+        """Record a job that has failed, but has retries left."""
+        if not self._released_count:
+            self._released_since = now
+        self._released_count += 1
+        is_lasting = now >= self._released_since + MIN_RELEASED_S
+        if is_lasting and self._released_count >= MIN_CONSECUTIVE_ERRORS:
+            self.record_error(error, now)
+            self._consecutive_errors = max(self._consecutive_errors, MIN_CONSECUTIVE_ERRORS)
 
     def record_dead_letter_error(self, error: BaseException, now: float) -> None:
         """Record that a dead letter could not be published."""

@@ -13,7 +13,7 @@ from plumtree_quic.messages.groups import Process
 
 # How many different messages must fail, without a success in between.
 MAX_FAILURES = 3
-# How many calls in a row must fail before a replica leaves its retries to busy ones.
+# How many calls in a row must fail before a replica leaves its last attempts to slow ones.
 MAX_STREAK = 2
 # The delay before a probe doubles with each one.
 FIRST_DELAY_S = 5.0

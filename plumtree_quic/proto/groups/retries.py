@@ -6,12 +6,12 @@ has not failed on it in this round. If there is none, it runs at the owner, whic
 
 A batch leaves no slot free, so a replica also reserves one retry for each of its slots, and starts
 these before its own messages. It returns those that have had no slot for MAX_WAIT_S. A replica that
-has started nothing for as long may hang, so it gets retries only from one whose calls keep failing.
+has started nothing for as long is slow. It may hang, so ordinary retries do not wait for it.
 
-Such a failing owner would use up its retries long before slow calls end elsewhere. Its retries
-therefore wait without a slot, also through a change of replicas, while an untried replica is not on
-probation. It runs one of them itself after each MAX_WAIT_S without a call, in case it has recovered
-or the others hang.
+A broken owner would use up its retries long before slow calls end elsewhere, but it looks like one
+whose retries are about to succeed. So while its calls keep failing, only a message's last attempt
+waits, without a slot, for an untried replica that is not on probation. If those are all slow for
+LAST_WAIT_S, the owner runs one such attempt itself, in case it has recovered or they hang.
 
 `Report.retries` tells the others of each released message. A count is only a hint: if it is lost,
 the message gets more attempts, but each replica's own count still ends them.
@@ -31,7 +31,7 @@ from plumtree_quic.proto.groups.members import Members
 from plumtree_quic.proto.groups.ownership import owner_of
 from plumtree_quic.proto.groups.peer import IDLE_INTERVAL_S, Peer
 from plumtree_quic.proto.groups.schedule import Schedule
-from plumtree_quic.proto.groups.slots import MAX_WAIT_S
+from plumtree_quic.proto.groups.slots import LAST_WAIT_S, MAX_WAIT_S
 
 # A replica that has been quiet for longer may be blocked, or have crashed.
 QUIET_S = IDLE_INTERVAL_S + 0.5
@@ -59,14 +59,13 @@ class Retries:
     _max_early: int
     is_used: bool = False
     early: dict[tuple[Process, int], Retry] = attrs.field(factory=dict)
-    # When a call last failed here, or a retry was kept here for lack of any other call.
-    _probed_at: float = -inf
+    # When a last attempt last waited for a replica that was not slow, or ran here instead.
+    _hopeful_at: float = -inf
 
-    def on_failed(self, entry: Entry, now: float) -> None:
+    def on_failed(self, entry: Entry) -> None:
         """Note a failed attempt that is not the last. A second one here begins a round."""
         local_id = self._members.local()[0]
         self.is_used = True
-        self._probed_at = now
         entry.attempts += 1
         entry.tried = (local_id,) if local_id in entry.tried else (*entry.tried, local_id)
 
@@ -77,15 +76,14 @@ class Retries:
         entry.retry_at = now
         if not self._assigner.has_other_owner(entry):
             untried = self._find_untried(backlog, entry, peers, now)
-            return bool(self._choose(entry, untried) or self._must_wait(untried))
+            return bool(self._choose(entry, untried) or self._must_wait(entry, untried))
         # The owner may have tried it, but passes it on.
         owner = self._assigner.owner_of(entry)
-        is_failing = self._loans.probation.is_failing
-        may_release = self._is_staying() if is_failing else self._may_share()
+        may_release = self._is_staying() if self._loans.probation.is_failing else self._may_share()
         return may_release and any(
             peer.node_id == owner and _takes_retries(peer, now)
             for peer in peers
-            if peer.latest and (is_failing or not peer.latest.is_slow)
+            if peer.latest and (self._is_at_risk(entry) or not peer.latest.is_slow)
         )
 
     def route(self, backlog: Backlog, peers: Sequence[Peer], now: float) -> None:
@@ -93,31 +91,39 @@ class Retries:
         schedule = self._schedule
         local_id = self._members.local()[0]
         while (entry := schedule.peek(backlog)) and local_id in entry.tried:
-            schedule.moving.append(schedule.pop())
+            schedule.moving.appendleft(schedule.pop())
         kept = []
         while schedule.moving:
             entry = schedule.moving[0]
-            is_movable = not (entry.is_done or entry.is_asleep or self._is_probe(entry, now))
-            untried = self._find_untried(backlog, entry, peers, now) if is_movable else []
+            is_pending = not (entry.is_done or entry.is_asleep)
+            untried = self._find_untried(backlog, entry, peers, now) if is_pending else []
+            if self._is_overdue(entry, untried, now):
+                untried = []
             if peer := self._choose(entry, untried):
                 self._loans.lend_to(peer, schedule.moving.popleft(), backlog)
-            elif self._must_wait(untried):
-                if any(map(self._has_room, peers)):
-                    schedule.moving.rotate(-1)  # the next one may go to a replica that this tried
+            elif self._must_wait(entry, untried):
+                schedule.moving.rotate(-1)  # the next one may go to a replica that this has tried
                 break
             else:
-                if not entry.is_asleep:
+                if is_pending:
                     entry.tried = ()
                 kept.append(schedule.moving.popleft())
         schedule.put_back(kept)
 
-    def _is_probe(self, entry: Entry, now: float) -> bool:
+    def _is_at_risk(self, entry: Entry) -> bool:
+        """Whether a message would probably fail for good if it ran here."""
+        return self._loans.probation.is_failing and self._loans.is_last_attempt(entry)
+
+    def _is_overdue(self, entry: Entry, untried: Sequence[Peer], now: float) -> bool:
         """Whether a retry has waited long enough, so that it runs here. Notes that it does."""
-        is_too_soon = self._loans.probation.is_failing and now < self._probed_at + MAX_WAIT_S
-        if is_too_soon or now < entry.retry_at + MAX_WAIT_S:
-            return False
-        self._probed_at = now
-        return True
+        if not self._is_at_risk(entry):
+            return now > entry.retry_at + MAX_WAIT_S
+        reports = filter(None, (peer.latest for peer in untried))
+        has_hope = any(each.is_sound and not each.is_slow for each in reports)
+        is_overdue = not has_hope and now > max(entry.retry_at, self._hopeful_at) + LAST_WAIT_S
+        if has_hope or is_overdue:
+            self._hopeful_at = now
+        return is_overdue
 
     def _find_untried(
         self, backlog: Backlog, entry: Entry, peers: Sequence[Peer], now: float
@@ -128,27 +134,34 @@ class Retries:
         willing = (peer for peer in untried if _takes_retries(peer, now))
         return [peer for peer in willing if self._loans.can_run(peer, entry)]
 
-    def _has_room(self, peer: Peer) -> bool:
-        latest = peer.latest
-        if latest is None or (latest.is_slow and not self._loans.probation.is_failing):
-            return False
-        return latest.retry_slots > self._loans.unanswered_count(peer)
-
     def _choose(self, entry: Entry, untried: Sequence[Peer]) -> Peer | None:
-        """Prefer replicas that are not on probation, and then those with a free slot."""
+        """Prefer a replica that asks for a probe, and then one with a free slot.
+
+        A replica on probation would never succeed again if it saw only attempts that tend to fail,
+        such as first ones. A last attempt is no probe.
+        """
+        is_last = self._loans.is_last_attempt(entry)
+        may_be_slow = self._is_at_risk(entry)
         ranks: dict[tuple[bool, bool], dict[NodeId, Peer]] = {}
-        for peer in filter(self._has_room, untried) if self._may_share() else ():
-            assert peer.latest is not None
+        for peer in untried if self._may_share() else ():
+            report = peer.latest
+            assert report is not None
             assert peer.node_id is not None
-            is_idle = peer.latest.free_slots > self._loans.unanswered_count(peer)
-            ranks.setdefault((peer.latest.is_sound, is_idle), {})[peer.node_id] = peer
+            loan_count = self._loans.unanswered_count(peer)
+            is_suitable = (report.is_sound or not is_last) and (may_be_slow or not report.is_slow)
+            if is_suitable and report.retry_slots > loan_count:
+                rank = (not report.is_sound, report.free_slots > loan_count)
+                ranks.setdefault(rank, {})[peer.node_id] = peer
         best = ranks[max(ranks)] if ranks else {}
         borrower = owner_of(entry.key, best)
         return None if borrower is None else best[borrower]
 
-    def _must_wait(self, untried: Sequence[Peer]) -> bool:
-        is_any_sound = any(peer.latest and peer.latest.is_sound for peer in untried)
-        return is_any_sound and self._loans.probation.is_failing
+    def _must_wait(self, entry: Entry, untried: Sequence[Peer]) -> bool:
+        """During a change of replicas, any attempt waits, because new messages do so too."""
+        if not any(peer.latest and peer.latest.is_sound for peer in untried):
+            return False
+        is_failing = self._loans.probation.is_failing
+        return self._is_at_risk(entry) or (is_failing and not self._may_share())
 
     # --- reports ----------------------------------------------------------------------------------
 

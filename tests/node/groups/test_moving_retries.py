@@ -41,15 +41,16 @@ async def start_each(net, works, **options):
 
 @pytest.mark.parametrize("options", [{}, {"durable": False}, {"max_retrying": 5}], ids=str)
 @virtual
-async def test_one_retry_saves_each_job_of_a_broken_worker(options):
+async def test_one_retry_saves_each_job_of_a_broken_worker(options, caplog):
     async with cluster(1) as net:
         workers = await start_each(net, [fails, None, None], retries=1, concurrency=4, **options)
         sent = []
         for first in range(0, 60, 20):
             sent += await publish(net[0], 20, first=first)
-            await asyncio.sleep(3.0)
+            await asyncio.sleep(6.0)
         assert handled(workers) == sent
         assert [is_failing(each) for each in workers] == [True, False, False]
+        assert "the database is gone" in caplog.text
         moved = [each for worker in workers[1:] for each in worker.started if each.attempt == 2]
         assert len(moved) == len(workers[0].started) >= 5
         assert not any(each.redelivered or each.origin != net[0].id for each in moved)
@@ -102,12 +103,12 @@ async def test_retries_wait_for_busy_workers(call_s, concurrency, count):
 @virtual
 async def test_worker_that_recovers_takes_back_the_retries_that_wait_for_a_hung_one():
     async with cluster(1) as net:
-        broken = await start(net, "w#1", work=fails, retries=20)
-        hung = await start(net, "w#2", is_open=False, retries=20)
+        broken = await start(net, "w#1", work=fails, retries=1)
+        hung = await start(net, "w#2", is_open=False, retries=1)
         sent = await publish(net[0], 12)
         await asyncio.sleep(40.0)
         broken.work = None
-        await asyncio.sleep(25.0)
+        await asyncio.sleep(75.0)
         assert len(broken.handled) == 11
         hung.gate.set()
         await net.converged()
@@ -130,6 +131,36 @@ async def test_long_call_elsewhere_does_not_delay_a_single_retry():
             await asyncio.sleep(1.0)
             assert len(free.handled) == number
         slow.gate.set()
+
+
+@virtual
+async def test_flaky_jobs_do_not_wait_for_a_worker_in_a_long_call():
+    async def fails_twice(worker, message):
+        if message.attempt <= 2:
+            raise ConnectionError
+
+    async with cluster(1) as net:
+        slow = await start(net, "w#1", is_open=False, retries=5)
+        await publish(net[0], 1)
+        free = await start(net, "w#2", work=fails_twice, retries=5, concurrency=4)
+        await asyncio.sleep(11.0)
+        sent = await publish(net[0], 20, first=1)
+        await asyncio.sleep(10.0)
+        assert sorted(free.handled) == sent
+        slow.gate.set()
+
+
+@virtual
+async def test_outage_that_the_retries_absorb_raises_no_alarm():
+    async with cluster(1) as net:
+        workers = await start_each(net, [fails] * 3, retries=5, concurrency=10)
+        sent = await publish(net[0], 30)
+        for step in range(12):
+            await asyncio.sleep(0.5)
+            assert not any(map(is_failing, workers))
+            for worker in workers if step == 2 else ():
+                worker.work = None
+        assert handled(workers) == sent
 
 
 @virtual
@@ -186,7 +217,7 @@ async def test_waiting_retries_survive_the_end_of_either_side(ending, victim):
     async with cluster(1) as net:
         workers = await start_each(net, [fails, sleeps(2.0), sleeps(2.0)], retries=8, concurrency=2)
         sent = await publish(net[0], 40)
-        await asyncio.sleep(5.0)
+        await asyncio.sleep(1.5)
         assert any(each.group.replica._schedule.reserved for each in workers)
         if ending == "crash":
             net.crash(workers[victim].node)

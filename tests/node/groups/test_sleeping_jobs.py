@@ -277,10 +277,11 @@ async def test_retry_for_leaves_a_broken_worker_which_is_reported():
     async with cluster(1) as net:
         broken = await start(net, "w#1", work=fails, retry_for=datetime.timedelta(hours=1))
         healthy = await start(net, "w#2", retry_for=3600)
-        sent = await publish(net[0], 30)
+        sent = await publish(net[0], 15)
+        await asyncio.sleep(11.0)
+        sent += await publish(net[0], 15, first=15)
         await asyncio.sleep(3.0)
         assert sorted(healthy.handled) == sent
-        assert {each.attempt for each in broken.started} == {1}
         assert "ConnectionError" in " ".join(broken.node.health().reasons)
 
 
