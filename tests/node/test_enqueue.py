@@ -28,6 +28,7 @@ from plumtree_quic.node import enqueuer
 from plumtree_quic.security import certs
 from plumtree_quic.testing import cluster
 from tests.rigs.copies import Disk
+from tests.rigs.durable import kept
 from tests.rigs.private import virtual
 
 DAY_S = 86_400
@@ -169,6 +170,15 @@ async def test_delay_and_time_are_honored():
         for expected in (["past"], ["past", "delay"], ["past", "delay", "at"]):
             await asyncio.sleep(9)
             assert ran == expected
+
+
+@virtual
+async def test_only_the_keepers_count_a_confirmed_job_as_scheduled():
+    async with shop() as (_, keepers, api, _):
+        await CHARGES.enqueue(api, "later", delay=900)
+        await asyncio.sleep(3)
+        assert [kept(each).scheduled for each in (api, *keepers)] == [0, 1, 1, 1]
+        assert kept(api).next_due_s is None
 
 
 @virtual
@@ -505,6 +515,21 @@ async def test_full_publisher_refuses_instead_of_evicting():
         _, ran = await start_worker(net, LOCAL)
         await asyncio.sleep(30)
         assert ran == [str(number) for number in range(count)]
+
+
+@virtual
+async def test_mistyped_workers_can_be_corrected_but_displace_no_running_ones():
+    mistyped = Queue("charges", str, publishers="api", workers="biling", keepers=None)
+    async with cluster(0) as net:
+        _, ran = await start_worker(net, LOCAL)
+        api = net.node("api", store=Disk())
+        await api.start()
+        await mistyped.enqueue(api, "first")
+        await LOCAL.enqueue(api, "second")
+        await net.converged()
+        assert ran == ["first", "second"]
+        with pytest.raises(ConfigError, match=r"for /node/billing.*for /node/biling"):
+            await mistyped.enqueue(api, "third")
 
 
 @virtual

@@ -73,5 +73,6 @@ class Delays:
         with contextlib.suppress(WireError):  # its delivery reports this
             headers = self._decrypter.headers_of(bundle, is_own=self._is_own(stream))
             for seq, packed in headers.items():
-                if DUE_NAME in packed and (due_ms := due_ms_of(wire.read_headers(packed))):
+                due_ms = due_ms_of(wire.read_headers(packed)) if DUE_NAME in packed else 0
+                if due_ms > bundle.signed_at:  # a failed job's retry keeps its old header
                     yield seq, due_ms

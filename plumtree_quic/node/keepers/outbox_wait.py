@@ -76,10 +76,21 @@ class OutboxWait:
     def max_share(self, pool: Pool) -> float:
         """See `Outbox.max_share`."""
         now = time.monotonic()
-        working = (each for each in pool.groups if _is_working(each, now))
+        working = (each for each in pool.groups if self._is_working(each, now))
         return max(
             (CYCLE_SHARE if at.pace.is_in_cycle(now) else inf for at in working), default=1.0
         )
+
+    def _is_working(self, group: KeptGroup, now: float) -> bool:
+        """Whether waiting for a group would make room. Sleeping jobs make none for a long time."""
+        pending = group.ledger.pending
+        if pending.asleep and not pending.awake:
+            outbox = self._holdings.outbox
+            assert outbox is not None
+            asleep = outbox.pools.usage(lambda pool: pool.is_postponed and group in pool.groups)
+            if 2 * outbox.share_of(*asleep) > outbox.share_of(*outbox.pools.usage_of({group})):
+                return False
+        return group.pace.is_worth_waiting_for(now, has_pending=bool(pending.awake))
 
     def update(self) -> None:
         """Find the working groups that may not get more jobs."""
@@ -92,7 +103,7 @@ class OutboxWait:
         outbox = self._holdings.outbox
         assert outbox is not None
         now = time.monotonic()
-        working = {at for pool in outbox.pools for at in pool.groups if _is_working(at, now)}
+        working = {at for pool in outbox.pools for at in pool.groups if self._is_working(at, now)}
         free_share = 1 - outbox.share_of(*outbox.pools.usage_of(working))
         for group in (each for each in self._directory.groups if each in working):
             usage = outbox.pools.usage_of({group})
@@ -213,7 +224,3 @@ class OutboxWait:
         names = [each.ledger.name for each in groups]
         names += [name for each in groups for name in each.pace.waits_for]
         return tuple(islice(dict.fromkeys(names), MAX_AWAITED_GROUPS))
-
-
-def _is_working(group: KeptGroup, now: float) -> bool:
-    return group.pace.is_worth_waiting_for(now, has_pending=bool(group.ledger.pending.awake))

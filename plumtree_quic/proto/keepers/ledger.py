@@ -535,6 +535,13 @@ class Ledger:
             is_rolling_out=self.is_rolling_out,
         )
 
+    @property
+    def scheduled_count(self) -> int:
+        """How many jobs sleep, apart from those that keepers have taken over."""
+        if not (self.pending.asleep and self.confirmed):
+            return len(self.pending.asleep)
+        return self._unconfirmed(self.pending).size() - self._unconfirmed(self.pending.awake).size()
+
     def _unconfirmed(self, jobs: SeqSets[Process]) -> SeqSets[Process]:
         """Confirmed jobs have no rows, so the next process would take them for lost, or for due."""
         unconfirmed: SeqSets[Process] = SeqSets()

@@ -353,6 +353,38 @@ async def test_retry_for_fails_a_job_that_has_no_room_to_sleep(caplog):
         assert any("fill a quarter" in each for each in logged(caplog, "subscriber.retry"))
 
 
+@virtual
+async def test_broadcast_does_not_wait_for_sleeping_retries_that_fill_the_outbox():
+    async with cluster(1) as net:
+        web = net.node("web", store=MemoryStore(messages_max=20))
+        await web.start()
+        calls = Calls(web)
+        worker = await start(net, "w", work=calls, retry_for=3600)
+        calls.failing.update(b"job %03d" % number for number in range(30))
+        async with asyncio.timeout(60):
+            for _ in range(31):
+                sent = await calls.send([0])
+                await asyncio.sleep(0.5)
+        assert worker.handled == sent
+        calls.failing.clear()
+        await asyncio.sleep(60.0)
+        assert len(worker.handled) == 31
+
+
+@virtual
+async def test_age_of_a_retried_job_does_not_count_from_its_old_due_time():
+    async with cluster(1) as net:
+        calls = Calls(net[0])
+        worker = await start(net, "w", work=calls)
+        calls.failing.update(await calls.send([1]))
+        await asyncio.sleep(30.0)
+        worker.gate.clear()
+        await net[0].retry_failed("g")
+        await asyncio.sleep(3.0)
+        assert kept(net[0]).oldest_s == pytest.approx(3.0, abs=0.2)
+        worker.gate.set()
+
+
 @pytest.mark.parametrize(
     ("options", "text"),
     [

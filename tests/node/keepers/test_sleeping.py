@@ -125,7 +125,7 @@ async def test_times_of_private_jobs_are_read_even_if_the_key_is_late(padding, t
         await asyncio.sleep(3)
         undo()
         await asyncio.sleep(15)
-        assert [state(keeper), state(vault.web)] == [(0, 1, "")] * 2
+        assert [state(keeper), state(vault.web)] == [(0, 1, ""), (0, 0, "")]
         await vault.stop()
         keeper = await vault.keeper("a", topics="pay.new")
         await asyncio.sleep(10)
@@ -306,7 +306,7 @@ async def test_publisher_leaves_confirmed_sleeping_jobs_to_the_keepers(monkeypat
             await (await delay(vault, 100)).kept_by(KEEPER, group="g", copies=1)
             await vault.confirm(1, copies=1)
         await asyncio.sleep(30)
-        assert state(vault.web) == (0, 10, "")
+        assert state(vault.web) == (0, 0, "")
         await vault.web.shutdown()
         await vault.open("web#1", store=disk)
         await asyncio.sleep(20)
