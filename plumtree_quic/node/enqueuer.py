@@ -193,7 +193,7 @@ class Enqueuer:
                 raise not_sent(
                     route,
                     f"it needs {route.copies} running instances of {route.keepers}, but this node "
-                    f"sees {census.keeper_count}; start them, or declare it with keepers=None",
+                    f"sees {census.keeper_count}; start them (for a first try, use keepers=None)",
                 )
             await self._state.peer_waiters.wait(min(left_s, POLL_INTERVAL_S))
             census = self._census(route, queue)

@@ -182,6 +182,20 @@ async def test_only_the_keepers_count_a_confirmed_job_as_scheduled():
 
 
 @virtual
+async def test_worker_that_stops_after_the_keepers_reports_no_confirmed_sleeping_job_as_lost():
+    async with cluster(1) as net:
+        keepers = await net.keepers(CHARGES)
+        worker, _ = await start_worker(net, CHARGES)
+        async with net.node("api") as api:
+            await CHARGES.enqueue(api, "later", delay=900)
+            await asyncio.sleep(5)
+        for node in (*keepers, worker):
+            await asyncio.sleep(1)
+            await node.leave()
+        assert worker.stats()["group_dropped_abandoned"] == 0
+
+
+@virtual
 async def test_worker_can_pass_on_the_headers_of_a_delayed_job():
     queue = Queue("steps", int, publishers="billing", workers="billing", keepers=None)
     seen = []

@@ -233,6 +233,7 @@ async def test_jobs_beyond_a_quarter_of_the_backlog_are_listed_as_failed(caplog)
         await asyncio.sleep(10.0)
         assert (worker.group.stats().scheduled, kept(net[0]).failed) == (10, 3)
         assert "fill a quarter" in logged(caplog, "group.failed")[0]
+        assert "so many scheduled jobs" in str(worker.node.health())
         prompt = await calls.send([0] * 100)  # more than the backlog holds
         await asyncio.sleep(30.0)
         assert sorted(worker.handled) == prompt
@@ -240,6 +241,7 @@ async def test_jobs_beyond_a_quarter_of_the_backlog_are_listed_as_failed(caplog)
         assert await net[0].retry_failed("g") == 3
         await net.converged()
         assert calls.ran_once(within_s=30)
+        assert "so many scheduled jobs" not in str(worker.node.health())
 
 
 # --- retry_for ------------------------------------------------------------------------------------
