@@ -5,6 +5,8 @@ import time
 from collections.abc import Collection, Mapping
 from typing import Self
 
+import attrs
+
 from plumtree_quic import structs
 from plumtree_quic.api.work import IDENTITY_PATH, check_group_name
 from plumtree_quic.config.arguments import check_count, check_topic, invalid_argument
@@ -60,8 +62,8 @@ class Job:
     """An encoded job. `due_ms` is the Unix time before which it must not start, or 0."""
 
     route: Route
-    payload: bytes
-    headers: Mapping[str, str] | None
+    payload: bytes = attrs.field(repr=False)
+    headers: Mapping[str, str] | None = attrs.field(repr=False)
     due_ms: int
 
     def __attrs_post_init__(self) -> None:

@@ -6,6 +6,7 @@ import io
 import json
 import os
 import time
+from types import SimpleNamespace
 from itertools import batched
 
 import pytest
@@ -85,13 +86,15 @@ async def test_client_lists_reads_and_cancels(pki, tmp_path, client):
         assert await client.cancel_pending("g") == 248
 
 
-async def test_due_times_reach_clients_and_the_command(pki, tmp_path, client, command):
+async def test_due_times_reach_clients_and_the_command(pki, tmp_path, client, command, monkeypatch):
     async with declaring(pki, tmp_path) as node:
-        times = [int(time.time()) + offset_s for offset_s in (7_200, -7_200)]
+        times = [int(time.time()) + offset_s for offset_s in (18_000, 3_600)]
         for due_at in times:
             await node.broadcast(b"", "orders", headers={DUE_HEADER: f"{due_at}000"})
         await publish(node, 1)
         assert [job.due_at for job in await client.pending("g")] == [*times, None]
+        later = SimpleNamespace(time=lambda: time.time() + 10_800)
+        monkeypatch.setattr("plumtree_quic.cli.jobs.time", later)
         lines = (await command("pending", "g"))[1].splitlines()
         assert [line.partition(" due ")[2] for line in lines] == [
             "in 2.0 hours",

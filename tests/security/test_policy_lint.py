@@ -144,7 +144,8 @@ def test_example_policies_do_not_warn():
         for path in (ROOT / folder).rglob("*.*"):
             if path.suffix in (".md", ".py", ".toml"):
                 blocks = re.split(r'```\w*|"""\\?', path.read_text())
-                examples += (each for each in blocks if re.search(r"(?m)^\[\[allow]]", each))
+                outputs = (re.sub(r"(?m)^\$ .*", "", each) for each in blocks)
+                examples += (each for each in outputs if re.search(r"(?m)^\[\[allow]]", each))
     complete = [text for text in examples if '"join"' in text and "{" not in text]
     assert len(complete) >= 6
     assert {text: load(text).warnings for text in complete if load(text).warnings} == {}
