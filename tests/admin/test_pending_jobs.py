@@ -6,8 +6,8 @@ import io
 import json
 import os
 import time
-from types import SimpleNamespace
 from itertools import batched
+from types import SimpleNamespace
 
 import pytest
 
