@@ -15,7 +15,7 @@ release = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["versi
 
 extensions = ["myst_parser"]
 highlight_language = "text"
-include_patterns = ["README.md", "CHANGELOG.md", "docs/*.md", "deploy/README.md"]
+include_patterns = ["README.md", "CHANGELOG.md", "docs/**.md", "deploy/README.md"]
 root_doc = "README"
 # Pages link to headings by their GitHub anchors.
 myst_heading_anchors = 4

@@ -59,7 +59,7 @@ def test_every_module_starts_with_a_summary_line():
 
 
 def test_architecture_page_lists_every_package_and_only_existing_files():
-    page = (ROOT / "docs" / "architecture.md").read_text()
+    page = (ROOT / "docs" / "internals" / "architecture.md").read_text()
     # Also matches paths in the diagram, which have no backticks.
     named = set(re.findall(r"(?<![\w./])([a-z0-9_/]+(?:/|\.py))(?![\w/*])", page))
     packages = {f"{path.parent.relative_to(PACKAGE)}/" for path in PACKAGE.rglob("*/__init__.py")}

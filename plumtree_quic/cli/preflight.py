@@ -850,7 +850,7 @@ _TIMEOUT_RULES = (
     _TimeoutRule("graft_timeout", 2, "messages in flight are requested again and arrive twice"),
     # SWIM, section 3.1: a protocol period "has to be at least three times the round-trip estimate".
     # A shorter probe_timeout has no effect, because a probe always waits for at least three of the
-    # link's own timeouts (docs/architecture.md).
+    # link's own timeouts (docs/internals/architecture.md).
     _TimeoutRule(
         "probe_timeout", 3, "this value has no effect, as probes wait three link timeouts anyway"
     ),

@@ -12,7 +12,7 @@ from plumtree_quic.proto import broadcast
 from tests.rigs.pages import ROOT, blocks, prose
 from tests.rigs.source import PACKAGE
 
-PAGE = ROOT / "docs" / "contributing.md"
+PAGE = ROOT / "docs" / "internals" / "contributing.md"
 TESTS = ROOT / "tests"
 
 

@@ -12,7 +12,7 @@ from tests.docs.test_monitoring_page import first_column
 from tests.rigs.pages import ROOT, anchors, page_id
 from tests.rigs.source import PACKAGE, flags_of, metrics, scan
 
-FILES = [*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md"), *(ROOT / "deploy").rglob("*.*")]
+FILES = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "deploy").rglob("*.*")]
 SOURCE = "source code"
 LOCATIONS = [
     *sorted(page_id(path) for path in FILES if path.suffix in (".md", ".yaml", ".service", ".env")),

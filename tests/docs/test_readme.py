@@ -10,8 +10,8 @@ TEXT = (ROOT / "README.md").read_text()
 
 
 def test_readme_lists_every_page_once_with_a_description():
-    listed = re.findall(r"^- \[.+?\]\(docs/([\w-]+\.md)\): \w", TEXT, re.MULTILINE)
-    assert sorted(listed) == sorted(page.name for page in (ROOT / "docs").glob("*.md"))
+    listed = re.findall(r"^- \[.+?\]\((docs/[\w/-]+\.md)\): \w", TEXT, re.MULTILINE)
+    assert sorted(ROOT / page for page in listed) == sorted((ROOT / "docs").rglob("*.md"))
 
 
 def test_list_of_commands_matches_the_help():

@@ -1,4 +1,4 @@
-"""The threat model is backed by marked tests, which docs/evidence.md lists."""
+"""The threat model is backed by marked tests, which docs/internals/evidence.md lists."""
 
 import re
 

@@ -53,7 +53,7 @@ from tests.rigs.relay import free_port
 from tests.rigs.waiting import SPARE_HOST, WAIT_S
 
 ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")), ROOT / "deploy" / "README.md"]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")), ROOT / "deploy" / "README.md"]
 ADDRESS = re.compile(r"127\.0\.0\.1:([1-9]\d*)")
 PORT_OPTION = re.compile(r"--port ([1-9]\d*)")
 FILE = re.compile(r"# ([\w./-]+\.\w+)\n")
