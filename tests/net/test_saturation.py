@@ -16,7 +16,7 @@ from tests.rigs.virtual_net import Net, direct
 pytestmark = pytest.mark.slow
 
 DATA_LANES = [lane for lane in Lane if lane is not Lane.CONTROL]
-MIN_SHARE = 0.1  # docs/wire.md
+MIN_SHARE = 0.1  # docs/internals/protocol.md
 STEP_S = 0.02
 
 

@@ -1,8 +1,9 @@
 """A node that speaks future wire versions: the next minor version of 1, and 2.0.
 
 ``python -m tests.rigs.future_version node ...`` runs `plumtree-quic node ...` as such a node. It
-uses every extension that docs/wire.md allows a newer minor version: it appends fields to frames and
-to signed headers, and sends datagrams of an unknown type. Its version 2 has the same frames.
+uses every extension that docs/internals/protocol.md allows a newer minor version: it appends fields
+to frames and to signed headers, and sends datagrams of an unknown type. Its version 2 has the same
+frames.
 """
 
 import sys

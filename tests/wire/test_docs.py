@@ -1,4 +1,4 @@
-"""docs/wire.md matches the code."""
+"""docs/internals/protocol.md matches the code."""
 
 import hmac
 import re
@@ -29,7 +29,7 @@ from plumtree_quic.wire import (
 from tests.rigs import wire_examples
 from tests.rigs.wire_examples import DATAGRAMS, STREAMS
 
-TEXT = (Path(__file__).parents[2] / "docs" / "wire.md").read_text()
+TEXT = (Path(__file__).parents[2] / "docs" / "internals" / "protocol.md").read_text()
 
 
 def rows(pattern):

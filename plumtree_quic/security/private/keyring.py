@@ -1,4 +1,4 @@
-"""The symmetric keys of private topics. docs/wire.md specifies their derivation.
+"""The symmetric keys of private topics. docs/internals/protocol.md specifies their derivation.
 
 A publisher (the origin) creates a key for each topic, and signs the key's ID into its bundles.
 The ID commits to the secret, the origin and the audience, which AES-GCM alone would not. A reader
