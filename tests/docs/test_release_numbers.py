@@ -6,7 +6,7 @@ import pytest
 
 from tests.rigs.pages import PAGES, page_id
 
-COMPATIBILITY_PAGES = {"upgrading.md", "protocol.md", "wire.md"}
+COMPATIBILITY_PAGES = {"upgrading.md", "protocol.md"}
 GENERATED_PAGES = {"api.md", "evidence.md", "metrics.md"}
 CHECKED_PAGES = [page for page in PAGES if page.name not in COMPATIBILITY_PAGES | GENERATED_PAGES]
 # Matches 0.3.0, but not part of an IP address or of another project's version, such as 2.9.10.
