@@ -1,4 +1,15 @@
-"""Turns loss counters into alarms. Every increase is one, unless it is known to be harmless."""
+"""Turns loss counters into alarms. Every increase is one, unless it is known to be harmless.
+
+consumers.py decides whether anything needed the messages. These raise no alarm in any case:
+
+- Expired history that a peer offers, if the node has seen it or it predates the node. The node
+  remembers a limited number of earlier processes (driver/past_epochs.py), and assumes that it has
+  seen the expired messages of one that it may have forgotten.
+- A gap that is found again after a restart, if the store shows that it was reported.
+
+The counters can overcount. Each keeper or stopping replica that had a job can count it. A large
+message can count once per chunk, and a private one together with the rest of its encrypted bundle.
+"""
 
 import time
 from collections.abc import Mapping, Sequence

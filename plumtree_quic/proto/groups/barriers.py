@@ -4,6 +4,14 @@ A barrier applies to one publisher, and its messages wait outside the schedule. 
 messages wait only while the barrier is fresh (see reservations.py), or while the group starts or
 stops (rule 8 in replica.py). A replica also sets barriers for itself, at the messages that FIFO
 order holds back, and for a joining replica (see horizon.py).
+
+A message that a full backlog has left to its keeper is overtaken by its own publisher's later ones
+only in these cases:
+
+- Nobody offers it for BARRIER_TIMEOUT_S, although there is room.
+- The later ones clog the backlog first (rule 10 in replica.py).
+- A joining replica fetches more messages than fit in half of its backlog.
+- The replicas' limits differ.
 """
 
 import heapq

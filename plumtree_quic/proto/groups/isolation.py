@@ -4,6 +4,9 @@ A crash ends the calls of every group, so all groups pause while any of them has
 Once a message has waited for MAX_PAUSE_S, they resume until no message waits, even if a suspect is
 still running. That suspect cannot be blamed for a crash until it is alone again. If such a
 crash happens, the suspect keeps the pause for longer the next time, or it might never be found.
+
+A message that waits for a retry without a slot (`max_retrying`) does not become a suspect once its
+replica has reported the wait.
 """
 
 from collections.abc import Collection

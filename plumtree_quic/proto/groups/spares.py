@@ -3,6 +3,9 @@
 A replica starts work once its horizon is overdue, so those messages can still be on only one
 replica. That one lists them as stranded, and sends a spare of each that waits only for its turn in
 FIFO order. A spare is not even decoded unless its sender is gone.
+
+If a replica crashes while FIFO order holds back messages behind a missing one, a new replica can
+start those first, unless their publisher or a keeper has them in a store.
 """
 
 from collections.abc import Callable, Sequence

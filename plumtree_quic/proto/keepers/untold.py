@@ -3,6 +3,12 @@
 They are sent as `Offer.done`, which every release obeys and passes on to the other replicas. A
 replica can ignore ranges that exceed its budget, so the offer also asks what is done, and only the
 answer removes jobs from `Ledger.untold`.
+
+A canceled job can still run if another node holds it and has not heard of the cancellation:
+
+- That node offers it to a new replica, and those that know are down or answer about a second late.
+- Every replica was replaced meanwhile, because a greeting has only MAX_RANGES finished ranges.
+- The replicas' budget (RANGES_BURST in groups/answers.py) is used up.
 """
 
 from itertools import islice
