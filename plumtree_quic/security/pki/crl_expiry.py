@@ -1,4 +1,11 @@
-"""Finds the CRLs whose expiry would leave certificates with an unknown revocation status."""
+"""Finds the CRLs whose expiry would leave certificates with an unknown revocation status.
+
+Each CA and each issuing distribution point is tracked separately. These CRLs cause no warning:
+
+- One that another outlasts without a gap.
+- That of a CA that has expired or is no longer trusted, or of an intermediate that was never seen.
+- One that can never show a certificate to be good, such as a delta CRL or one without `nextUpdate`.
+"""
 
 import datetime
 from collections.abc import Iterable, Sequence
