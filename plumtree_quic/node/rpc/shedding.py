@@ -11,6 +11,24 @@ recovered from a stall. Passing a request over needs stronger evidence: even the
 call took longer than it has left. It stays queued for a while, and starts if a quicker call ends,
 as after a cold start. Otherwise it is shed, as is any other request just before its deadline.
 Either way, the caller learns that it never ran.
+
+The exact rules are as follows. `scheduler.py` applies them.
+
+1. A request that finds a free slot on arrival always starts.
+2. The recent calls are the handler's last `SAMPLES` + `concurrency` successful ones. No request is
+   passed over while there are fewer than `MIN_SAMPLES`, or if its whole timeout is shorter than the
+   quickest of them.
+3. A request that was passed over is shed when half of its remaining time is gone, or sooner if:
+
+   a. the queue is full;
+   b. the node is draining, and the handler has no running call;
+   c. its caller wants to move it to another member;
+   d. it is larger than 64 KiB, and so holds memory that other large requests need.
+
+   Cases c and d do not apply while the handler is warming up, that is, until it has had more than
+   `concurrency` successful calls or becomes idle.
+4. After a request is shed, `request_any` tries another member only if that member's recent replies
+   suggest that there is time, or if it has had none yet (`routing.py`).
 """
 
 from array import array
