@@ -33,9 +33,7 @@ def test_named_flags_exist():
     assert named - known == set()
 
 
-def test_mkcerts_commands_can_run_in_order():
-    # mkcerts never overwrites files, so repeating a name would fail.
-    names = [
-        name for call in re.findall(r"scripts/mkcerts ([a-z ]+)", TEXT) for name in call.split()
-    ]
+def test_certs_commands_can_run_in_order():
+    # The command never overwrites files, so repeating a name would fail.
+    names = [name for call in re.findall(r"quic certs ([a-z ]+)", TEXT) for name in call.split()]
     assert len(names) == len(set(names))
