@@ -38,11 +38,15 @@ def encode(value: object, kind: object = None) -> bytes:
     - a secret without a serializer, which would be sent as its mask;
     - an infinity or NaN that would be sent as null;
     - two keys of a mapping that are the same string in JSON;
-    - an instance of one class in a union that would arrive as another class;
+    - a model, dataclass or enum in a union that would arrive as another such class;
     - `bytes` in a `str` field, or the reverse, which base64 would garble.
 
     A computed field is left out instead, if the decoded value computes the same result.
     Untyped containers, such as a `dict` without `kind`, are not checked.
+
+    Other members of a union can change their type unnoticed: `str | date` delivers a date as a
+    string, and `dict | Order` can deliver an `Order` as a dict. A union is not checked at all if
+    its field has a serializer, or if `kind` cannot decode the result.
 
     Raises:
         ConfigError: the value has no JSON form, or would be corrupted.
