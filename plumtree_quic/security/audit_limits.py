@@ -1,7 +1,9 @@
 """Rate limits for the security log. Every event is either released or counted in one that is.
 
 Each source has its own limit for each kind of event. A source is something that a peer cannot vary
-at will: the identity in its certificate or, until that is proven, its IP address.
+at will: the identity in its certificate or, until that is proven, its IP address. A revoked
+certificate still proves an identity, and an IPv6 address counts as its /64. A rejected signature
+counts against the peer that delivered it, because its signer is unproven.
 
 A budget bounds the total. Authenticated and unauthenticated peers have separate budgets, and half
 of each is reserved for events that are not repeats. Performs no I/O.

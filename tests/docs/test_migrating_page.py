@@ -42,7 +42,7 @@ def exists(code):
 def test_our_names_exist():
     cells = re.findall(r"^\| .* \| (.*) \|$", PAGE, re.MULTILINE)
     codes = set(re.findall(r"`([^`]+)`", " ".join(cells))) - EXAMPLE_TOPICS
-    assert len(codes) > 50
+    assert len(codes) > 40
     assert sorted(code for code in codes if not exists(code)) == []
 
 

@@ -1,5 +1,6 @@
 """docs/monitoring.md matches the code, and the alerts and the dashboard use only real metrics."""
 
+import fnmatch
 import json
 import re
 import shutil
@@ -84,7 +85,15 @@ PROMETHEUS_LABELS = {"job", "instance", "le"}
 def upstream_section():
     """Return the section of docs/migrating.md that maps memberlist-plumtree's metrics to ours."""
     page = (ROOT / "docs" / "migrating.md").read_text()
-    return page.partition("\n### Metrics\n")[2].partition("\n#")[0]
+    return page.partition("\n## memberlist-plumtree\n")[2].partition("\n#")[0]
+
+
+def upstream_metrics_in(text):
+    """Return the upstream metrics that `text` names, directly or with a wildcard."""
+    names = [f"plumtree_{name}" for name in UPSTREAM_METRICS]
+    matches = [fnmatch.filter(names, each) for each in re.findall(r"plumtree_[\w*]+", text)]
+    assert all(matches)
+    return set().union(*matches)
 
 
 def section(name):
@@ -108,12 +117,12 @@ def test_unsupported_upstream_metrics_are_mapped_to_existing_ones():
     cells = re.findall(r"^\| (`plumtree_.*?) \| (.*) \|$", upstream_section(), re.MULTILINE)
     assert cells
     for old, new in cells:
-        assert set(re.findall(r"plumtree_\w+", old)) & set(metrics()) == set()
+        assert upstream_metrics_in(old) & set(metrics()) == set()
         assert set(re.findall(r"plumtree_\w+", new)) - set(metrics()) == set()
 
 
 def test_every_upstream_metric_exists_or_is_listed_as_unsupported():
-    missing = set(re.findall(r"`(plumtree_\w+)`", upstream_section())) - set(metrics())
+    missing = upstream_metrics_in(" ".join(first_column(upstream_section())))
     assert {f"plumtree_{name}" for name in UPSTREAM_METRICS} - set(metrics()) == missing
 
 

@@ -387,6 +387,8 @@ def _is_rollback(new: Crl, old: Crl) -> bool:
     """Whether `new` drops a serial of `old` without a higher CRL number (RFC 5280, section 5.2.3).
 
     Dates cannot show this: a CA that was restored from a backup signs with the current date.
+    A CRL without a number has no higher one, so this also covers a CA that stops writing them.
+    The numbers of a CA with a new key are independent of the old one's, even under the same name.
     """
     if old.number is None or new.series != old.series:
         return False
