@@ -18,6 +18,8 @@ from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs.pki import Pki
 from tests.rigs.virtual_time import START_TIME
 
+GROUP_OPTIONS = {"plain": {"durable": False}, "default": {}, "durable": {"durable": True}}
+
 # With the default threshold, garbage collection takes about 6% of the tests' CPU time.
 gc.set_threshold(20_000)
 
@@ -57,6 +59,27 @@ def files(tmp_path):
     for name in "abc":
         pki.node(name).write(tmp_path, name)
     return tmp_path
+
+
+@pytest.fixture
+def silent():
+    """The address of a socket that never responds."""
+    from tests.rigs.nodes import silent_address
+
+    with silent_address() as address:
+        yield address
+
+
+@pytest.fixture(params=["plain", "default"])
+def group_kind(request, monkeypatch):
+    """Run a test with each kind of group as the default for `Worker`.
+
+    A default group alone would hide the replicas' faults, since publishers offer a lost job again.
+    """
+    from tests.rigs.workers import Worker
+
+    monkeypatch.setattr(Worker, "defaults", Worker.defaults | GROUP_OPTIONS[request.param])
+    return request.param
 
 
 class OnUvloop:

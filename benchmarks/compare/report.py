@@ -16,9 +16,8 @@ TITLES = {"cpu_us": "CPU, µs", "p50_us": "p50, µs", "p99_us": "p99, µs"}
 # A checkout supports an option if it has this module.
 MODULE_BY_OPTION = {
     "batch": "api/batches.py",
-    "durable": "node/keepers/keeper.py",
-    "declared": "node/keepers/outbox.py",
-    "copies": "node/keepers/copies.py",
+    "declared": "store/outbox.py",
+    "copies": "messages/copies.py",
 }
 
 Rivals = dict[str, tuple[str, ...]]

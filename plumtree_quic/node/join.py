@@ -15,7 +15,7 @@ import attrs
 from plumtree_quic.driver.seeds import JoinProgress, Seeds
 from plumtree_quic.errors import JoinError, PlumtreeError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.node.state import NodeState
+from plumtree_quic.node.state import MEMBER_LIST_TIMEOUT_S, NodeState
 from plumtree_quic.node.status import NodeStatus
 
 logger = logging.getLogger("plumtree_quic")
@@ -36,8 +36,6 @@ SEED_WAIT_S = 1.5
 FIRST_NODE_WAIT_S = 5.0
 # No event signals that a seed's name has resolved or that the member list is complete, so poll.
 POLL_INTERVAL_S = 0.25
-# How long an outgoing RPC waits for the member list while the node is joining.
-MEMBER_LIST_TIMEOUT_S = 10.0
 # Log the seeds that are still unresponsive after this long, which is enough for two dial attempts.
 UNRESPONSIVE_SEEDS_WARNING_S = 10.0
 # Ticks are a second apart, or two if reading the CRLs hangs. After this long, the loop was blocked.

@@ -130,8 +130,7 @@ async def test_empty_keeper_refills(monkeypatch, capsys):
 
 
 def test_baseline_runs_only_the_groups_that_it_has(tmp_path):
-    (keepers := tmp_path / "plumtree_quic/node/keepers").mkdir(parents=True)
-    (keepers / "keeper.py").touch()
+    (tmp_path / "plumtree_quic").mkdir()
     names = ("plumtree-stored", "plumtree-durable", "plumtree-declared")
     assert [report.can_run(tmp_path, configured(each)) for each in names] == [True, True, False]
     assert all(report.can_run(run.ROOT, configured(each)) for each in names)

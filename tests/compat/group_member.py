@@ -18,6 +18,7 @@ import os
 import sys
 
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig
+from plumtree_quic.node.application import ApplicationStatus
 
 TOPICS = ("orders", "pay.eu")
 # Long enough that a backlog outlasts a change of replicas.
@@ -49,8 +50,8 @@ async def main(name: str, seed: str, keepers: str = "", *, is_keyless: bool) -> 
             if line[0] == "work":
                 work_s = float(line[1])
             else:
-                (group,) = node._lifecycle.groups  # the same in both versions
-                stats = node.stats() | {"replicas": group.stats().replicas}
+                (group,) = ApplicationStatus(node).groups()  # the same in both versions
+                stats = node.stats() | {"replicas": group.replicas}
                 print("stats", *(stats[counter] for counter in line[1:]), flush=True)
 
 

@@ -20,7 +20,6 @@ import sys
 
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig
 from plumtree_quic.messages.maps import Attribution
-from plumtree_quic.node.maps.sync import MapSync
 from plumtree_quic.wire.maps import read_comparison
 
 
@@ -36,7 +35,8 @@ async def main(name: str, map_name: str) -> None:
     async with Node(quic, PlumtreeConfig.lan(), **options) as node:
         shared = node.shared_map(map_name)
         await shared.ready()
-        copy = node._lifecycle.maps.by_name[map_name].copy
+        sync = node._lifecycle.maps.by_name[map_name]
+        copy = sync.copy
         print("at", node.address, flush=True)
         while line := (await lines.readline()).decode().split():
             words = []
@@ -60,8 +60,8 @@ async def main(name: str, map_name: str) -> None:
                     authors = {key: shared.entry(key).author for key in sorted(shared)}
                     words = [f"{key}={author and author.name}" for key, author in authors.items()]
                 case ["stop_comparing"]:
-                    assert hasattr(MapSync, "_compare")
-                    MapSync._compare = do_nothing
+                    assert hasattr(type(sync), "_compare")
+                    type(sync)._compare = do_nothing
                 case ["health"]:
                     words = [node.health().status.value, *node.health().reasons]
             print("done", *words, flush=True)
