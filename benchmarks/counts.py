@@ -247,7 +247,8 @@ def count(engine: str, cases: Sequence[Case]) -> dict[str, Counts]:
     os.urandom = Random(1).randbytes
     gc.disable()
     Tally.patch_event_loop()
-    from plumtree_quic.node import instance, lifecycle
+    from plumtree_quic.node import lifecycle
+    from plumtree_quic.runtime import instance
 
     async def run_inline(step: Callable[[], object]) -> object:
         return step()

@@ -16,8 +16,9 @@ from benchmarks.grow import process
 from plumtree_quic import Delegate, Message, Node, NodeId, PlumtreeConfig, QuicConfig
 from plumtree_quic.driver.driver import Driver, make_driver
 from plumtree_quic.net.udp import UdpSocket
-from plumtree_quic.node import instance, lifecycle
+from plumtree_quic.node import lifecycle
 from plumtree_quic.node.node import lifecycle_of
+from plumtree_quic.runtime import instance
 from plumtree_quic.security.certs import DevCa
 
 TOPIC = "news"

@@ -114,7 +114,7 @@ def measure(load: Load, best_s: float, end_turn: Callable[[], None]) -> Usage:
     meter = Meter(clock, best_s)
     from plumtree_quic.net import engine
     from plumtree_quic.net.udp import UdpSocket
-    from plumtree_quic.node import instance
+    from plumtree_quic.runtime import instance
 
     class Socket(UdpSocket):
         """Delays packets by the network latency, and while the node is busy."""

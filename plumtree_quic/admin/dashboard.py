@@ -30,9 +30,9 @@ from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node import Node
 from plumtree_quic.node.application import ApplicationStatus
 from plumtree_quic.node.node import lifecycle_of
-from plumtree_quic.node.supervisor import SupervisedTask
 from plumtree_quic.observe.health import expires_soon
 from plumtree_quic.observe.losses import LOSSES
+from plumtree_quic.runtime.supervisor import SupervisedTask
 from plumtree_quic.security.audit import KINDS
 
 MAX_MEMBERS = 100

@@ -20,7 +20,7 @@ from plumtree_quic.config.arguments import check_isinstance
 from plumtree_quic.errors import ConfigError, PlumtreeError
 from plumtree_quic.node import Node
 from plumtree_quic.node.node import lifecycle_of
-from plumtree_quic.node.supervisor import SupervisedTask
+from plumtree_quic.runtime.supervisor import SupervisedTask
 
 if TYPE_CHECKING:
     from plumtree_quic.admin.http import HttpServer

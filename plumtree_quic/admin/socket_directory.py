@@ -11,9 +11,9 @@ from plumtree_quic.admin.socket_file import SocketFile
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.node import Node
 from plumtree_quic.node.node import lifecycle_of
-from plumtree_quic.node.state_dir_permissions import warn_if_writable
-from plumtree_quic.node.supervisor import SupervisedTask
 from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.runtime.state_dir_permissions import warn_if_writable
+from plumtree_quic.runtime.supervisor import SupervisedTask
 
 logger = logging.getLogger("plumtree_quic")
 

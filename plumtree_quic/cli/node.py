@@ -135,7 +135,7 @@ def _serve(settings: Settings, stdio: _StdioOptions, maps: tuple[str, ...]) -> N
             asyncio.run(_run(settings, signals, tracer, stdio, maps))
     finally:
         if provider is not None:
-            from plumtree_quic.node.tracing import flush
+            from plumtree_quic.runtime.tracing import flush
 
             flush(provider)
 
@@ -178,7 +178,7 @@ def _configure_tracing(settings: Settings) -> "TracerProvider | None":
         return None
     with settings.naming("tracing"):
         try:
-            from plumtree_quic.node.tracing import make_provider
+            from plumtree_quic.runtime.tracing import make_provider
         except ImportError:
             raise ConfigError(f"tracing needs OpenTelemetry; {install_hint('tracing')}")
         return make_provider(exporter)

@@ -65,12 +65,12 @@ from plumtree_quic.net.engine.selftest import self_test
 from plumtree_quic.net.routes import find_send_error
 from plumtree_quic.net.udp import SOCKET_BUFFER_BYTES, open_socket, reaches_socket
 from plumtree_quic.node import Node
-from plumtree_quic.node.expiry import ca_expiries, crl_expiries
-from plumtree_quic.node.instance import bind_first_free, is_address_in_use
 from plumtree_quic.node.keepers.declarations import check_own_disk, check_stored, parse_declaration
-from plumtree_quic.node.state_dir import ClusterId, missing_parents, read_epoch
-from plumtree_quic.node.state_dir_cluster import check_cluster
-from plumtree_quic.node.state_dir_permissions import writable_by_others
+from plumtree_quic.runtime.expiry import ca_expiries, crl_expiries
+from plumtree_quic.runtime.instance import bind_first_free, is_address_in_use
+from plumtree_quic.runtime.state_dir import ClusterId, missing_parents, read_epoch
+from plumtree_quic.runtime.state_dir_cluster import check_cluster
+from plumtree_quic.runtime.state_dir_permissions import writable_by_others
 from plumtree_quic.security.audit import AuditLog
 from plumtree_quic.security.pki.ca_versions import last_version
 from plumtree_quic.security.pki.cert_fields import attributes_of, parse_issuer
@@ -602,7 +602,7 @@ def _check_tracing(settings: Settings) -> Iterator[Finding]:
     exporter = settings.node.tracing
     if exporter is None or find_spec("opentelemetry") is None:
         return  # `_check_optional_packages` reports the missing package
-    from plumtree_quic.node.tracing import find_exporter
+    from plumtree_quic.runtime.tracing import find_exporter
 
     try:
         with settings.naming("tracing"):

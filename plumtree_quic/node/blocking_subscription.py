@@ -40,7 +40,7 @@ from plumtree_quic.node.pubsub.subscription import (
     raise_on_gap,
     wait_for_change,
 )
-from plumtree_quic.node.state import NodeState
+from plumtree_quic.runtime.state import NodeState
 
 _T = TypeVar("_T")
 

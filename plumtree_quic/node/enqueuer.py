@@ -27,7 +27,7 @@ from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node.group_service import GroupService
 from plumtree_quic.node.pubsub.broadcaster import Broadcaster, OnSequenced
 from plumtree_quic.node.pubsub.receipt import Receipt
-from plumtree_quic.node.state import MEMBER_LIST_TIMEOUT_S, NodeState
+from plumtree_quic.runtime.state import MEMBER_LIST_TIMEOUT_S, NodeState
 from plumtree_quic.store.outbox import OutboxStore
 
 logger = logging.getLogger("plumtree_quic")

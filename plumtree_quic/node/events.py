@@ -15,7 +15,6 @@ from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.errors import ConfigError, PlumtreeError
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.signed import Record
-from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.observe.losses import Loss
 from plumtree_quic.proto.effects import (
     CaughtUp,
@@ -33,6 +32,7 @@ from plumtree_quic.proto.effects import (
     PeerPromoted,
     PruneSent,
 )
+from plumtree_quic.runtime.callbacks import Callbacks
 from plumtree_quic.security.audit import OPERATOR_EVENTS, AuditLog
 
 logger = logging.getLogger("plumtree_quic")

@@ -15,8 +15,8 @@ import attrs
 from plumtree_quic.driver.seeds import JoinProgress, Seeds
 from plumtree_quic.errors import JoinError, PlumtreeError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.node.state import MEMBER_LIST_TIMEOUT_S, NodeState
 from plumtree_quic.node.status import NodeStatus
+from plumtree_quic.runtime.state import MEMBER_LIST_TIMEOUT_S, NodeState
 
 logger = logging.getLogger("plumtree_quic")
 

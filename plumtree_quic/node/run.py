@@ -27,9 +27,9 @@ from plumtree_quic.config import Settings
 from plumtree_quic.config.arguments import invalid_argument
 from plumtree_quic.errors import JoinError, LocalProtocolError, NodeClosed, NotCovered
 from plumtree_quic.node.resources import Lifespan, Resources, check_lifespan
-from plumtree_quic.node.state import NodeState
-from plumtree_quic.node.supervisor import SupervisedTask
 from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.runtime.state import NodeState
+from plumtree_quic.runtime.supervisor import SupervisedTask
 
 if TYPE_CHECKING:
     from plumtree_quic.admin.server import AdminServer

@@ -23,7 +23,7 @@ from plumtree_quic import structs
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.instance_dirs import MARKER_FILE, STORE_FILE, instance_directories, may_have_work
-from plumtree_quic.node.state_dir import (
+from plumtree_quic.runtime.state_dir import (
     ADOPTION_LOCK_FILE,
     LOCK_FILE,
     lock_file,

@@ -14,7 +14,7 @@ from plumtree_quic.errors import (
     LinkError,
     StoreError,
 )
-from plumtree_quic.node.state_dir import StateDir
+from plumtree_quic.runtime.state_dir import StateDir
 from plumtree_quic.store.sqlite_schema import StoreDamaged
 from tests.deploy.test_host import systemd_unit
 

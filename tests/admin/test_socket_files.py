@@ -16,7 +16,7 @@ from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.admin.socket_directory import StateDirInUse
 from plumtree_quic.admin.unix_server import start_unix_server
 from plumtree_quic.node.node import lifecycle_of
-from plumtree_quic.node.state_dir import StateDir
+from plumtree_quic.runtime.state_dir import StateDir
 from tests.rigs import nodes
 from tests.rigs.waiting import until
 

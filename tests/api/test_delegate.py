@@ -5,7 +5,6 @@ import pytest
 from plumtree_quic import Delegate
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.logs import LogLines
-from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.events import Events
 from plumtree_quic.proto.effects import (
     CaughtUp,
@@ -22,6 +21,7 @@ from plumtree_quic.proto.effects import (
     PeerPromoted,
     PruneSent,
 )
+from plumtree_quic.runtime.callbacks import Callbacks
 from plumtree_quic.wire import build_record
 from tests.rigs import inside
 from tests.rigs.nodes import node

@@ -96,14 +96,14 @@ LISTED_ONLY = {
     ),
     "plumtree_quic/security/pki/crl.py": (
         "tests/security/pki/test_revocation.py",
-        "tests/node/test_crl_files.py",
+        "tests/runtime/test_crl_files.py",
     ),
     "plumtree_quic/node/rpc/authorization.py": ("tests/node/rpc/test_authorization.py",),
     "plumtree_quic/security/audit.py": ("tests/security/test_audit.py",),
     "plumtree_quic/security/pki/credentials.py": (
-        "tests/node/test_reload.py",
-        "tests/node/test_crl_files.py",
-        "tests/node/test_crl_reload.py",
+        "tests/runtime/test_reload.py",
+        "tests/runtime/test_crl_files.py",
+        "tests/runtime/test_crl_reload.py",
         "tests/node/test_rotation.py",
     ),
     "plumtree_quic/driver/auth/quota.py": ("tests/driver/auth/test_quota_rules.py",),
@@ -177,9 +177,9 @@ LISTED_ONLY = {
     ),
     "plumtree_quic/driver/auth/penalties.py": ("tests/node/test_robustness.py",),
     "plumtree_quic/driver/auth/keys.py": ("tests/node/test_policy.py",),
-    "plumtree_quic/node/reload.py": (
-        "tests/node/test_reload.py",
-        "tests/node/test_crl_reload.py",
+    "plumtree_quic/runtime/reload.py": (
+        "tests/runtime/test_reload.py",
+        "tests/runtime/test_crl_reload.py",
         "tests/node/test_policy.py",
     ),
 }
@@ -365,11 +365,11 @@ ALSO = (
     (_CRL, "if remaining < 0:", "if False:"),
     (_POLICY, "in self.denied_serials:", "in ():"),
     (
-        "plumtree_quic/node/reload.py",
+        "plumtree_quic/runtime/reload.py",
         "self._stale_crls = stale\n            driver.revalidate()",
         "self._stale_crls = stale",
     ),
-    ("plumtree_quic/node/reload.py", "elif self._file_state == before:", "else:"),
+    ("plumtree_quic/runtime/reload.py", "elif self._file_state == before:", "else:"),
     (
         "plumtree_quic/security/pki/credentials.py",
         "if contents != previous and candidate._is_regression_from(self):",

@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from plumtree_quic.node import instance
+from plumtree_quic.runtime import instance
 from tests.rigs import virtual_time
 from tests.rigs.memory_network import Network
 from tests.rigs.nodes import running

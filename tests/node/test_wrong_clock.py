@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from plumtree_quic import PlumtreeConfig
-from plumtree_quic.node.state_dir import read_epoch
+from plumtree_quic.runtime.state_dir import read_epoch
 from tests.rigs import inside
 from tests.rigs.nodes import collect, node
 from tests.rigs.pki import Pki, utc

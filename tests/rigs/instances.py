@@ -11,9 +11,9 @@ from unittest import mock
 from plumtree_quic import MemoryStore, PlumtreeConfig, StorageConfig
 from plumtree_quic.instance_dirs import STORE_FILE
 from plumtree_quic.node import lifecycle
-from plumtree_quic.node.instance import InstanceSlot
 from plumtree_quic.node.keepers import adoption
-from plumtree_quic.node.state_dir import StateDir
+from plumtree_quic.runtime.instance import InstanceSlot
+from plumtree_quic.runtime.state_dir import StateDir
 from plumtree_quic.store.contract import Committed
 from plumtree_quic.testing import cluster
 from tests.rigs.durable import Shop

@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 from plumtree_quic import QuicConfig
-from plumtree_quic.node.reload import Reloader
+from plumtree_quic.runtime.reload import Reloader
 from plumtree_quic.security.audit import AuditLog
 from plumtree_quic.security.certs import DevCa
-from tests.node.test_reload import ADMITS_A, FakeDriver
 from tests.rigs.pki import Pki, crl, utc
+from tests.runtime.test_reload import ADMITS_A, FakeDriver
 
 
 @pytest.fixture(autouse=True)

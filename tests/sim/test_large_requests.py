@@ -7,10 +7,10 @@ import attrs
 import pytest
 
 from plumtree_quic import LinkError, PlumtreeConfig, PlumtreeError, Policy, TimedOut
-from plumtree_quic.node.callbacks import Callbacks
-from plumtree_quic.node.metadata import Metadata
 from plumtree_quic.node.rpc.service import RpcService
-from plumtree_quic.node.state import NodeState
+from plumtree_quic.runtime.callbacks import Callbacks
+from plumtree_quic.runtime.metadata import Metadata
+from plumtree_quic.runtime.state import NodeState
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import LAN_CONDITIONS
 

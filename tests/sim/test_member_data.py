@@ -7,9 +7,9 @@ import pytest
 from plumtree_quic import ConfigError, PlumtreeConfig
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages.membership import Records
-from plumtree_quic.node.metadata import UPDATE_BURST, UPDATE_INTERVAL_S, Metadata
-from plumtree_quic.node.state import NodeState
 from plumtree_quic.proto.effects import MemberUpdated
+from plumtree_quic.runtime.metadata import UPDATE_BURST, UPDATE_INTERVAL_S, Metadata
+from plumtree_quic.runtime.state import NodeState
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.wire import read_data
 from tests.rigs.marks import rest_slow, sweep

@@ -40,8 +40,8 @@ import attrs
 from plumtree_quic.cli.bench.cleanup import cancel_on_signals
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.instance_dirs import STORE_FILE
-from plumtree_quic.node.instance import MAX_PORTS
 from plumtree_quic.observe.losses import LOSSES
+from plumtree_quic.runtime.instance import MAX_PORTS
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.store.sqlite import SqliteStore
 from tests.soak import cli, outboxes

@@ -26,9 +26,9 @@ from plumtree_quic.concurrency.threads import finish_in_thread, in_thread, wait_
 from plumtree_quic.config import StorageConfig
 from plumtree_quic.errors import StoreError
 from plumtree_quic.node.siblings import Claim, Siblings, unmark
-from plumtree_quic.node.state import NodeState
-from plumtree_quic.node.supervisor import SupervisedTask
 from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.runtime.state import NodeState
+from plumtree_quic.runtime.supervisor import SupervisedTask
 from plumtree_quic.store.contract import MessageStore, Recovered
 from plumtree_quic.store.factory import close_store, make_store, open_store
 

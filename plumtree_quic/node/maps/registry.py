@@ -18,11 +18,11 @@ from plumtree_quic.errors import ConfigError
 from plumtree_quic.node.pubsub.broadcaster import Broadcaster
 from plumtree_quic.node.rpc.builtins import Builtin
 from plumtree_quic.node.rpc.service import RpcService
-from plumtree_quic.node.state import NodeState
-from plumtree_quic.node.supervisor import SupervisedTask
 from plumtree_quic.observe.application import REFUSAL_REASONS, MapStats
 from plumtree_quic.observe.callback_health import CallbackIssue
 from plumtree_quic.observe.windows import WINDOW_S
+from plumtree_quic.runtime.state import NodeState
+from plumtree_quic.runtime.supervisor import SupervisedTask
 from plumtree_quic.wire import MAX_PAYLOAD_BYTES
 
 if TYPE_CHECKING:

@@ -11,8 +11,8 @@ from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.driver.publish.publisher import Publisher
 from plumtree_quic.messages.keys import Provenance
 from plumtree_quic.node.pubsub.receipt import Receipt, make_receipt, update_epoch
-from plumtree_quic.node.state import NodeState
 from plumtree_quic.proto.flow.window import INITIAL_BYTES
+from plumtree_quic.runtime.state import NodeState
 
 
 @structs.frozen

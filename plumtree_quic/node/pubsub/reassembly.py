@@ -20,7 +20,6 @@ from plumtree_quic.driver.streams import Streams
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.signed import Bundle
-from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.pubsub.catchup import PAGE_BYTES
 from plumtree_quic.node.pubsub.chunks import (
     MIN_CAPACITY_BYTES,
@@ -34,6 +33,7 @@ from plumtree_quic.node.pubsub.registry import SubscriptionRegistry
 from plumtree_quic.node.pubsub.startup_log import StartupLog
 from plumtree_quic.node.pubsub.subscription import AnySubscription, OrderedSubscription
 from plumtree_quic.proto.effects import Missed
+from plumtree_quic.runtime.callbacks import Callbacks
 from plumtree_quic.security.private.fair_map import FairMap
 from plumtree_quic.store.contract import MessageStore, Page, StoredBundle, StreamKey
 

@@ -29,7 +29,7 @@ from plumtree_quic.node.rpc.requests import OutgoingRequest, Requests
 from plumtree_quic.node.rpc.rerouting import Rerouter
 from plumtree_quic.node.rpc.retry_gate import INITIAL_BACKOFF_S, MAX_BACKOFF_S, RetryGate
 from plumtree_quic.node.rpc.transport import RpcTransport
-from plumtree_quic.node.state import NodeState
+from plumtree_quic.runtime.state import NodeState
 
 # A request stops waiting for a place in a full queue when this share of its timeout is left.
 GIVE_UP_SHARE = 0.1

@@ -10,9 +10,6 @@ from plumtree_quic.driver.direct.channel import DirectChannel
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.direct import Direct, DirectKind
-from plumtree_quic.node.callbacks import Callbacks
-from plumtree_quic.node.metadata import Metadata
-from plumtree_quic.node.reload import Reloader
 from plumtree_quic.node.rpc import goaway, handlers
 from plumtree_quic.node.rpc.authorization import Authorization
 from plumtree_quic.node.rpc.direct import DirectMessages
@@ -20,7 +17,10 @@ from plumtree_quic.node.rpc.pending import PendingReplies
 from plumtree_quic.node.rpc.requests import Requests
 from plumtree_quic.node.rpc.routing import Router
 from plumtree_quic.node.rpc.transport import RpcTransport
-from plumtree_quic.node.state import NodeState
+from plumtree_quic.runtime.callbacks import Callbacks
+from plumtree_quic.runtime.metadata import Metadata
+from plumtree_quic.runtime.reload import Reloader
+from plumtree_quic.runtime.state import NodeState
 
 if TYPE_CHECKING:
     from plumtree_quic.api.spans import SpanFactory

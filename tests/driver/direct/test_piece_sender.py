@@ -12,7 +12,7 @@ from plumtree_quic.driver.direct.piece_sender import HEADROOM_BYTES, OutgoingTra
 from plumtree_quic.driver.small_traffic import SmallTraffic
 from plumtree_quic.messages.link import Lane
 from plumtree_quic.node.rpc.transport import RpcTransport
-from plumtree_quic.node.state import NodeState
+from plumtree_quic.runtime.state import NodeState
 from plumtree_quic.wire import PIECE_BYTES
 
 A, B = (NodeId(f"spiffe://test/node/{name}") for name in "ab")

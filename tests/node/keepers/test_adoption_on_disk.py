@@ -8,11 +8,11 @@ from contextlib import closing
 import pytest
 
 from plumtree_quic import ConfigError, Node, PlumtreeConfig, StorageConfig
-from plumtree_quic.node import state_dir
 from plumtree_quic.node.keepers import adoption, transfer
 from plumtree_quic.node.keepers.sibling_outbox import SiblingOutbox
 from plumtree_quic.node.siblings import Claim
-from plumtree_quic.node.state_dir import StateDir
+from plumtree_quic.runtime import state_dir
+from plumtree_quic.runtime.state_dir import StateDir
 from tests.node.keepers.test_adoption import problems
 from tests.rigs.durable import logged
 from tests.rigs.site import Site

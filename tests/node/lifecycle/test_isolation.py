@@ -17,7 +17,7 @@ from plumtree_quic import (
     TimedOut,
 )
 from plumtree_quic.concurrency.threads import DaemonThreadPool
-from plumtree_quic.node.supervisor import RESTART_DELAY_S, SupervisedTask
+from plumtree_quic.runtime.supervisor import RESTART_DELAY_S, SupervisedTask
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.lifecycle import events, in_virtual_time, pair

@@ -15,7 +15,7 @@ from plumtree_quic import Node, NodeClosed
 from plumtree_quic.concurrency.fork import setup_lock
 from plumtree_quic.net.engine import selftest
 from plumtree_quic.node.lifecycle import Lifecycle
-from plumtree_quic.node.state_dir import StateDir
+from plumtree_quic.runtime.state_dir import StateDir
 from plumtree_quic.security.certs import DevCa
 from tests.rigs.forks import idle_child
 from tests.rigs.nodes import SPARE_HOST, node

@@ -14,7 +14,6 @@ from plumtree_quic.api.work import WorkOptions
 from plumtree_quic.concurrency.user_code import current_call
 from plumtree_quic.concurrency.yielding import YIELD_INTERVAL_S
 from plumtree_quic.messages.signed import MemberState
-from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.pubsub.absence import ABSENCE_THRESHOLD_S
 from plumtree_quic.node.pubsub.subscriber import NodeSubscriber
 from plumtree_quic.node.pubsub.subscribers import Subscribers
@@ -27,6 +26,7 @@ from plumtree_quic.proto.effects import (
     MemberJoined,
     MemberLeft,
 )
+from plumtree_quic.runtime.callbacks import Callbacks
 from tests.rigs import inside
 from tests.rigs.nodes import cluster, joined, node
 from tests.rigs.private import virtual

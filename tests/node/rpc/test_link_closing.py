@@ -16,12 +16,12 @@ from plumtree_quic.driver.direct.channel import LINGER_S
 from plumtree_quic.messages.direct import Direct, DirectKind
 from plumtree_quic.messages.keys import KeyRequest
 from plumtree_quic.net.link import ENDED_STATES, Link
-from plumtree_quic.node import instance
 from plumtree_quic.node.node import lifecycle_of
 from plumtree_quic.node.rpc.builtins import Builtin
 from plumtree_quic.node.rpc.requests import OutgoingRequest
 from plumtree_quic.proto.core import UNWANTED_LINK_S
 from plumtree_quic.proto.effects import Disconnect, Send, Shed
+from plumtree_quic.runtime import instance
 from plumtree_quic.sim.network import LinkEnd
 from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs import engines, inside, virtual_time

@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from plumtree_quic import LinkError, TimedOut
-from plumtree_quic.node import instance
+from plumtree_quic.runtime import instance
 from tests.rigs import inside
 from tests.rigs.marks import sweep
 from tests.rigs.memory_network import Network

@@ -8,12 +8,12 @@ from plumtree_quic.messages.broadcast import Gossip
 from plumtree_quic.messages.keys import RelayedKeyRequest
 from plumtree_quic.messages.link import Certificates, CertificatesRequest
 from plumtree_quic.messages.membership import Records, StateUpdates
-from plumtree_quic.node.reload import Reloader
+from plumtree_quic.runtime.reload import Reloader
 from plumtree_quic.security.cert_cache import MAX_INTERMEDIATES, SignatureVerdict
 from plumtree_quic.security.pki.credentials import QuicConfig
 from plumtree_quic.security.verifier import REQUEST_INTERVAL_S, MessageVerifier
-from tests.node.test_reload import FakeDriver
 from tests.rigs.pki import Pki, crl, make_key, utc
+from tests.runtime.test_reload import FakeDriver
 from tests.security.test_cert_cache import (
     GOOD,
     LOCAL,

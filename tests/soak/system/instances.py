@@ -10,9 +10,9 @@ import attrs
 
 from plumtree_quic.config import StorageConfig
 from plumtree_quic.node import lifecycle
-from plumtree_quic.node.instance import InstanceSlot
 from plumtree_quic.node.keepers import adoption
-from plumtree_quic.node.state_dir import StateDir
+from plumtree_quic.runtime.instance import InstanceSlot
+from plumtree_quic.runtime.state_dir import StateDir
 from tests.soak.system.history import Event
 from tests.soak.system.keepers import sibling_of
 from tests.soak.system.plan import INSTANCES

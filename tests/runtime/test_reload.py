@@ -8,7 +8,7 @@ from plumtree_quic import QuicConfig
 from plumtree_quic.driver.auth.keys import Keys
 from plumtree_quic.driver.auth.trust import Trust
 from plumtree_quic.ids import NodeId
-from plumtree_quic.node.reload import Reloader
+from plumtree_quic.runtime.reload import Reloader
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.verifier import UnsignedChecker
 from tests.rigs.pki import Pki, utc

@@ -13,7 +13,7 @@ from plumtree_quic import ConfigError, Node, PlumtreeConfig
 from plumtree_quic.admin.exits import exit_status
 from plumtree_quic.cli.main import run
 from plumtree_quic.config import StorageConfig
-from plumtree_quic.node.state_dir import StateDir
+from plumtree_quic.runtime.state_dir import StateDir
 from tests.rigs.nodes import collect, quic
 from tests.rigs.pki import Pki
 from tests.rigs.terminals import identity

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.instance_dirs import STORE_FILE
-from plumtree_quic.node.state_dir import (
+from plumtree_quic.runtime.state_dir import (
     PEERS_FILE,
     ClusterId,
     StateDir,

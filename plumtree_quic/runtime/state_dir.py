@@ -32,8 +32,8 @@ from plumtree_quic.driver.epochs import epoch_after
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.signed import MemberState
-from plumtree_quic.node.state_dir_permissions import warn_if_writable
 from plumtree_quic.proto.membership.members import MAX_EPOCH_SKEW_MS
+from plumtree_quic.runtime.state_dir_permissions import warn_if_writable
 from plumtree_quic.store.hints import write_error_hint
 
 logger = logging.getLogger("plumtree_quic")

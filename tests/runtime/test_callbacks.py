@@ -9,7 +9,7 @@ import pytest
 from plumtree_quic import ConfigError, Delegate, PlumtreeConfig, RemoteError, wire
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.messages.direct import Direct, DirectKind
-from plumtree_quic.node.callbacks import Callbacks
+from plumtree_quic.runtime.callbacks import Callbacks
 from tests.rigs import inside
 from tests.rigs.nodes import cluster
 from tests.rigs.waiting import WAIT_S

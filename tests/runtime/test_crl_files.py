@@ -9,15 +9,15 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from plumtree_quic import CredentialsError, Node, QuicConfig
 from plumtree_quic.config import Settings
-from plumtree_quic.node.expiry import WEEK_S, crl_expiries
-from plumtree_quic.node.reload import Reloader
+from plumtree_quic.runtime.expiry import WEEK_S, crl_expiries
+from plumtree_quic.runtime.reload import Reloader
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.pki.revocation import RevocationStatus
-from tests.node.test_reload import FakeDriver
 from tests.rigs.nodes import running
 from tests.rigs.pki import Pki, crl, utc
 from tests.rigs.site import peer_names
 from tests.rigs.waiting import until
+from tests.runtime.test_reload import FakeDriver
 
 PKI = Pki("test")
 OTHER = Pki("test", common_name="other CA")

@@ -12,7 +12,7 @@ from plumtree_quic import HealthConfig, Node, PlumtreeConfig, QuicConfig
 from plumtree_quic.admin.metrics import render
 from plumtree_quic.cli.main import run
 from plumtree_quic.cli.top import _format_expiry
-from plumtree_quic.node.expiry import WEEK_S, ExpiryWarnings, ca_expiries, crl_expiries
+from plumtree_quic.runtime.expiry import WEEK_S, ExpiryWarnings, ca_expiries, crl_expiries
 from tests.rigs.effects import shows_effect_of
 from tests.rigs.nodes import RecordingDelegate, node, quic
 from tests.rigs.pki import Pki, crl, utc

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from plumtree_quic.config.textfiles import read_text
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import ConfigError
-from plumtree_quic.node.expiry import WEEK_S, ExpiryWarnings
+from plumtree_quic.runtime.expiry import WEEK_S, ExpiryWarnings
 from plumtree_quic.security.pki.credentials import QuicConfig
 from plumtree_quic.security.policy import Policy, log_warnings
 from plumtree_quic.security.policy_errors import check_denied_identities

@@ -23,10 +23,10 @@ from plumtree_quic.observe.measures import Measures
 if TYPE_CHECKING:
     from plumtree_quic.driver.driver import Driver
     from plumtree_quic.messages.groups import Process
-    from plumtree_quic.node.instance import InstanceSlot
     from plumtree_quic.node.keepers.confirmations import Confirmations
-    from plumtree_quic.node.supervisor import SupervisedTask
     from plumtree_quic.observe.scrapes import Scrapes
+    from plumtree_quic.runtime.instance import InstanceSlot
+    from plumtree_quic.runtime.supervisor import SupervisedTask
     from plumtree_quic.store.contract import MessageStore
 
 # How long an outgoing RPC waits for the member list while the node is joining.

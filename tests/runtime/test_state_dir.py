@@ -12,7 +12,7 @@ import pytest
 
 from plumtree_quic import JoinError, system
 from plumtree_quic.ids import NodeId
-from plumtree_quic.node.state_dir import (
+from plumtree_quic.runtime.state_dir import (
     MAX_ADDRESSES,
     MAX_FILE_BYTES,
     MAX_PEERS,
@@ -322,7 +322,7 @@ async def test_empty_peer_list_does_not_overwrite_saved_peers(pki, tmp_path, sil
 
 
 async def test_changes_are_written_while_the_node_runs(pki, tmp_path, monkeypatch):
-    monkeypatch.setattr("plumtree_quic.node.state_dir.PEERS_SAVE_INTERVAL_S", 0.05)
+    monkeypatch.setattr("plumtree_quic.runtime.state_dir.PEERS_SAVE_INTERVAL_S", 0.05)
     async with node(pki, "a") as a, node(pki, "b", state_dir=tmp_path) as b:
         await b.join([a.address])
         async with asyncio.timeout(15):

@@ -8,7 +8,7 @@ import pytest
 
 from plumtree_quic import ConfigError, LinkError, PlumtreeConfig, StoreError
 from plumtree_quic.config import StorageConfig
-from plumtree_quic.node import instance
+from plumtree_quic.runtime import instance
 from tests.rigs.forks import idle_child, in_child
 from tests.rigs.nodes import node, running
 from tests.rigs.relay import free_port

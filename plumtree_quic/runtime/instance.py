@@ -13,7 +13,7 @@ from plumtree_quic.config.addresses import Address, advertised_address, join_add
 from plumtree_quic.errors import LinkError
 from plumtree_quic.net.interface import DatagramCallback
 from plumtree_quic.net.udp import UdpSocket, open_socket
-from plumtree_quic.node.state_dir import StateDir
+from plumtree_quic.runtime.state_dir import StateDir
 
 AUTO = "auto"
 """The `instance` setting that derives the name from the address."""

@@ -19,9 +19,9 @@ from plumtree_quic.messages.builtin_names import (
     is_builtin_name,
     subject_of,
 )
-from plumtree_quic.node.state import NodeState
 from plumtree_quic.observe.callback_health import CallbackIssue
 from plumtree_quic.rates import TokenBucket
+from plumtree_quic.runtime.state import NodeState
 from plumtree_quic.wire.signed import SHORTER_CHAIN_ADVICE
 
 logger = logging.getLogger("plumtree_quic")

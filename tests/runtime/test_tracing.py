@@ -10,7 +10,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 
 from plumtree_quic import Delegate, MemoryStore, MessageTooLarge, PlumtreeConfig, WireError, wire
 from plumtree_quic.api.spans import MAX_SPANS_PER_SECOND
-from plumtree_quic.node import tracing
+from plumtree_quic.runtime import tracing
 from plumtree_quic.store.contract import StoredBundle
 from tests.rigs.nodes import cluster, collect, joined, node
 from tests.rigs.tracing import SAMPLED, UNSAMPLED, Traced

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from plumtree_quic.admin.control_server import ControlServer
-from plumtree_quic.node.state_dir_permissions import writable_by_others
+from plumtree_quic.runtime.state_dir_permissions import writable_by_others
 from tests.rigs import nodes
 from tests.rigs.other_user import IS_ROOT, UID
 
@@ -91,7 +91,7 @@ def test_parent_may_be_writable_by_the_users_private_group(state, monkeypatch, m
 def test_root_of_a_kubernetes_volume_may_be_a_parent(tmp_path, in_pod, name, count):
     code = (
         "import pathlib, sys; "
-        "from plumtree_quic.node.state_dir_permissions import writable_by_others; "
+        "from plumtree_quic.runtime.state_dir_permissions import writable_by_others; "
         "print(len(list(writable_by_others(pathlib.Path(sys.argv[1])))))"
     )
     # The mode and the group of an emptyDir with fsGroup.

@@ -1,0 +1,1 @@
+"""What a node's features share: its state, directory, callbacks and reloading."""
