@@ -19,7 +19,7 @@ from plumtree_quic.errors import ConfigError, LocalProtocolError, PlumtreeError
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.node import Message, Node
 from plumtree_quic.node.node import lifecycle_of
-from plumtree_quic.node.pubsub.subscription import (
+from plumtree_quic.pubsub.subscription import (
     AnySubscription,
     GapReached,
     buffered_messages,

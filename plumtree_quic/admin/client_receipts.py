@@ -7,7 +7,7 @@ cannot see that queue, so it keeps more receipts for any client that has made su
 from collections import OrderedDict
 
 from plumtree_quic.errors import LocalProtocolError
-from plumtree_quic.node.pubsub.receipt import Receipt
+from plumtree_quic.pubsub.receipt import Receipt
 
 # Every client has this many, whatever the others do.
 MIN_RECEIPTS = 1_024

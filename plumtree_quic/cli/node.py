@@ -34,7 +34,7 @@ from plumtree_quic.logs import JsonLines, Limit, LogLines, log_uncaught
 from plumtree_quic.node import Delegate, Message, Node
 from plumtree_quic.node.events import members_logger
 from plumtree_quic.node.node import lifecycle_of
-from plumtree_quic.node.pubsub.subscription import Subscription
+from plumtree_quic.pubsub.subscription import Subscription
 from plumtree_quic.system import install_hint
 from plumtree_quic.wire import MAX_TOPIC_BYTES
 

@@ -20,7 +20,7 @@ WAITER_TTL_S = 2 * QUERY_TIMEOUT_S
 
 @attrs.define(eq=False, repr=False)
 class BacklogGate:
-    """Connects node/pubsub/backpressure.py, which sets the attributes, to the protocol core.
+    """Connects pubsub/backpressure.py, which sets the attributes, to the protocol core.
 
     Attributes:
         admits: given ((origin, epoch), first, last), returns whether the publisher may send more.

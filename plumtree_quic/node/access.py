@@ -11,9 +11,9 @@ from plumtree_quic.driver.driver import Driver
 from plumtree_quic.driver.private.key_client import KeyClient
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.signed import Bundle
-from plumtree_quic.node.pubsub.subscription import AnySubscription
 from plumtree_quic.observe.access import AccessProblem, RecurringProblems
 from plumtree_quic.observe.windows import WINDOW_S
+from plumtree_quic.pubsub.subscription import AnySubscription
 from plumtree_quic.runtime.reload import Reloader
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.private import key_wrap

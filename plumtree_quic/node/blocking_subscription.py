@@ -32,7 +32,7 @@ from plumtree_quic.concurrency.loop_thread import (
 from plumtree_quic.concurrency.user_code import check_function
 from plumtree_quic.config.arguments import check_timeout
 from plumtree_quic.errors import ConfigError, NodeClosed, TimedOut
-from plumtree_quic.node.pubsub.subscription import (
+from plumtree_quic.pubsub.subscription import (
     AnySubscription,
     GapReached,
     buffer_of,

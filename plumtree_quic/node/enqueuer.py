@@ -25,8 +25,8 @@ from plumtree_quic.messages.builtin_names import REPLICA_HANDLERS, subject_of
 from plumtree_quic.messages.delays import DELAYS_SINCE_MINOR, DUE_HEADER, MAX_DELAY_S
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node.group_service import GroupService
-from plumtree_quic.node.pubsub.broadcaster import Broadcaster, OnSequenced
-from plumtree_quic.node.pubsub.receipt import Receipt
+from plumtree_quic.pubsub.broadcaster import Broadcaster, OnSequenced
+from plumtree_quic.pubsub.receipt import Receipt
 from plumtree_quic.runtime.state import MEMBER_LIST_TIMEOUT_S, NodeState
 from plumtree_quic.store.outbox import OutboxStore
 

@@ -17,7 +17,6 @@ from plumtree_quic.net.engine.selection import EngineChoice
 from plumtree_quic.node.access import AccessMonitor
 from plumtree_quic.node.alarms import Alarms
 from plumtree_quic.node.events import Events
-from plumtree_quic.node.pubsub.delivery import Delivery
 from plumtree_quic.observe.callback_health import CallbackIssue
 from plumtree_quic.observe.catch_up import CatchUpMonitor
 from plumtree_quic.observe.health import (
@@ -47,6 +46,7 @@ from plumtree_quic.proto.effects import (
     MemberSuspected,
     MemberUpdated,
 )
+from plumtree_quic.pubsub.delivery import Delivery
 from plumtree_quic.runtime.expiry import ca_expiries, crl_expiries
 from plumtree_quic.runtime.reload import Reloader
 from plumtree_quic.security.cert_cache import SignatureVerdict

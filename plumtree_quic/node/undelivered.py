@@ -15,9 +15,9 @@ from math import inf
 import attrs
 
 from plumtree_quic.ids import MemberKey
-from plumtree_quic.node.pubsub.delivery import Delivery
-from plumtree_quic.node.pubsub.fifo import HeldRange
-from plumtree_quic.node.pubsub.subscription import (
+from plumtree_quic.pubsub.delivery import Delivery
+from plumtree_quic.pubsub.fifo import HeldRange
+from plumtree_quic.pubsub.subscription import (
     AnySubscription,
     OrderedSubscription,
     discard_held,

@@ -12,8 +12,8 @@ import attrs
 
 from plumtree_quic import structs
 from plumtree_quic.ids import MemberKey
-from plumtree_quic.node.pubsub.fifo import HoldBackQueue, MissingRange
 from plumtree_quic.proto.effects import Deliver
+from plumtree_quic.pubsub.fifo import HoldBackQueue, MissingRange
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.host import Host
 from plumtree_quic.sim.journal import ProcessRun, Violation

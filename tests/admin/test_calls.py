@@ -21,8 +21,8 @@ from plumtree_quic.admin import reports
 from plumtree_quic.admin.application import ApplicationRecorder
 from plumtree_quic.admin.metrics import render
 from plumtree_quic.cli.status import _member_table, show_status, stdout_console
-from plumtree_quic.node.rpc import handlers
 from plumtree_quic.observe.calls import MAX_HANDLER_NAMES, MAX_SUBSCRIBER_NAMES
+from plumtree_quic.rpc import handlers
 from plumtree_quic.testing import cluster
 from plumtree_quic.typed import typed
 from tests.rigs import nodes

@@ -8,7 +8,7 @@ from plumtree_quic import AsyncClient, LocalProtocolError
 from plumtree_quic.admin import client_receipts, client_sessions
 from plumtree_quic.admin.client_receipts import ReceiptTable
 from plumtree_quic.api.results import Coverage
-from plumtree_quic.node.pubsub.receipt import Receipt
+from plumtree_quic.pubsub.receipt import Receipt
 from tests.rigs.clients import serving
 from tests.rigs.waiting import WAIT_S, until
 

@@ -16,7 +16,7 @@ from plumtree_quic import (
     NodeId,
 )
 from plumtree_quic.client.protocol import subscription_queue
-from plumtree_quic.node.pubsub.subscription import OrderedSubscription, Subscription
+from plumtree_quic.pubsub.subscription import OrderedSubscription, Subscription
 from tests.rigs import inside
 from tests.rigs.clients import read, serving
 from tests.rigs.waiting import WAIT_S, until

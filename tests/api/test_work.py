@@ -221,7 +221,7 @@ async def test_private_dead_letter_needs_the_same_audience(tmp_path):
 @pytest.mark.slow
 @virtual
 async def test_refused_dead_letter_stays_unacknowledged_and_shows_in_health(tmp_path, monkeypatch):
-    monkeypatch.setattr("plumtree_quic.node.pubsub.unacked.MAX_OVERDUE_S", 300)
+    monkeypatch.setattr("plumtree_quic.pubsub.unacked.MAX_OVERDUE_S", 300)
     deny = '[[deny]]\nidentities = ["/node/*"]\nmay = ["publish"]\ntopics = ["failed"]\n'
     (policy := tmp_path / "policy").write_text(ALLOW_ALL + deny)
     async with cluster(1, policy=policy) as net:

@@ -15,7 +15,7 @@ from plumtree_quic.api.subscribe import MAX_SUBSCRIPTION_BYTES, MAX_SUBSCRIPTION
 from plumtree_quic.client.protocol import subscription_queue
 from plumtree_quic.client.protocol.frames import FrameReader, client_socket_path, pack
 from plumtree_quic.node.node import lifecycle_of
-from plumtree_quic.node.pubsub.delivery import Delivery
+from plumtree_quic.pubsub.delivery import Delivery
 from tests.rigs import inside, nodes
 from tests.rigs.clients import read
 from tests.rigs.waiting import WAIT_S, until

@@ -18,7 +18,7 @@ from plumtree_quic.admin import client_sessions, permissions
 from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.client.transport import connection
 from plumtree_quic.node.application import ApplicationStatus
-from plumtree_quic.node.pubsub.receipt import Receipt
+from plumtree_quic.pubsub.receipt import Receipt
 from tests.rigs import nodes
 from tests.rigs.clients import output_of, serving
 from tests.rigs.failed_jobs import declaring

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from plumtree_quic import AsyncClient, Client, HandlerBusy, QueueTimeout, TimedOut
-from plumtree_quic.node.rpc import handlers
+from plumtree_quic.rpc import handlers
 from tests.rigs.clients import serving_a_stuck_handler
 from tests.rigs.waiting import WAIT_S
 

@@ -9,8 +9,8 @@ import pytest
 from plumtree_quic import AsyncClient, Client, NodeId, PlumtreeConfig, Policy, SqliteStore
 from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.ids import member_key
-from plumtree_quic.node.pubsub import startup_log
 from plumtree_quic.proto.effects import Missed
+from plumtree_quic.pubsub import startup_log
 from tests.rigs import inside, nodes
 from tests.rigs.clients import read
 from tests.rigs.private import policy_text

@@ -105,7 +105,7 @@ async def test_fields_counters_and_arguments_on_operator_pages_exist(pki):
         ("admin/metrics", r'"(\w+)"'),
         ("api/retries", r'"(\w+)":'),
         ("logs", r'"(\w+)"'),
-        ("node/rpc/request_stats", r'"(\w+)"'),
+        ("rpc/request_stats", r'"(\w+)"'),
         ("node/maps/file", r'"event": "(\w+)'),
         ("security/policy_file", r'"(\w+)"'),
         ("testing/plugin", r"def (plumtree_\w+)"),

@@ -98,7 +98,7 @@ LISTED_ONLY = {
         "tests/security/pki/test_revocation.py",
         "tests/runtime/test_crl_files.py",
     ),
-    "plumtree_quic/node/rpc/authorization.py": ("tests/node/rpc/test_authorization.py",),
+    "plumtree_quic/rpc/authorization.py": ("tests/rpc/test_authorization.py",),
     "plumtree_quic/security/audit.py": ("tests/security/test_audit.py",),
     "plumtree_quic/security/pki/credentials.py": (
         "tests/runtime/test_reload.py",
@@ -135,21 +135,21 @@ LISTED_ONLY = {
         "tests/proto/membership/test_instances.py",
         "tests/sim/test_joining.py",
     ),
-    "plumtree_quic/node/pubsub/fifo.py": ("tests/node/pubsub/test_fifo.py",),
+    "plumtree_quic/pubsub/fifo.py": ("tests/pubsub/test_fifo.py",),
     "plumtree_quic/proto/broadcast/sync/pull.py": (
         "tests/proto/broadcast/sync/test_anti_entropy.py",
         "tests/sim/test_byzantine.py",
     ),
     "plumtree_quic/proto/flow/coverage.py": ("tests/proto/flow/test_coverage.py",),
-    "plumtree_quic/node/pubsub/chunks.py": ("tests/node/pubsub/test_chunks.py",),
+    "plumtree_quic/pubsub/chunks.py": ("tests/pubsub/test_chunks.py",),
     "plumtree_quic/driver/auth/trust.py": ("tests/node/test_policy.py",),
-    "plumtree_quic/node/pubsub/reassembly.py": ("tests/node/pubsub/test_large.py",),
+    "plumtree_quic/pubsub/reassembly.py": ("tests/pubsub/test_large.py",),
     "plumtree_quic/api/buffer.py": ("tests/api/test_behavior.py",),
     "plumtree_quic/driver/persistence.py": (
         "tests/driver/test_persistence.py",
-        "tests/node/pubsub/test_stores.py",
+        "tests/pubsub/test_stores.py",
     ),
-    "plumtree_quic/node/pubsub/catchup.py": ("tests/node/pubsub/test_stores.py",),
+    "plumtree_quic/pubsub/catchup.py": ("tests/pubsub/test_stores.py",),
     "plumtree_quic/store/sqlite_schema.py": ("tests/store/test_sqlite.py",),
     "plumtree_quic/proto/membership/local_health.py": (
         "tests/proto/membership/test_local_health.py",
@@ -206,16 +206,16 @@ LISTED_ONLY["plumtree_quic/proto/membership/members.py"] = (
     "tests/proto/membership/test_instances.py",
 )
 
-_FIFO = "plumtree_quic/node/pubsub/fifo.py"
+_FIFO = "plumtree_quic/pubsub/fifo.py"
 _PULL = "plumtree_quic/proto/broadcast/sync/pull.py"
 _COVERAGE = "plumtree_quic/proto/flow/coverage.py"
-_CHUNKS = "plumtree_quic/node/pubsub/chunks.py"
+_CHUNKS = "plumtree_quic/pubsub/chunks.py"
 _PERSISTENCE = "plumtree_quic/driver/persistence.py"
 _VERIFIER = "plumtree_quic/security/verifier.py"
 _POLICY = "plumtree_quic/security/policy.py"
 _REVOCATION = "plumtree_quic/security/pki/revocation.py"
 _CRL = "plumtree_quic/security/pki/crl.py"
-_AUTHORIZATION = "plumtree_quic/node/rpc/authorization.py"
+_AUTHORIZATION = "plumtree_quic/rpc/authorization.py"
 _QUOTA = "plumtree_quic/driver/auth/quota.py"
 _ENDPOINT = "plumtree_quic/net/endpoint.py"
 _HELLO = "plumtree_quic/net/hello.py"
@@ -276,11 +276,11 @@ ALSO = (
     (_CHUNKS, "len(self._tombstones) > MAX_TOMBSTONES", "False"),
     (_CHUNKS, "if self._drop_overlapping(bundle.origin, bundle.epoch, first, last):", "if False:"),
     (
-        "plumtree_quic/node/pubsub/reassembly.py",
+        "plumtree_quic/pubsub/reassembly.py",
         "if is_hidden or bundle.chunk_bytes > self._max_message_bytes:",
         "if is_hidden:",
     ),
-    ("plumtree_quic/node/pubsub/reassembly.py", "if must_validate and not", "if False and not"),
+    ("plumtree_quic/pubsub/reassembly.py", "if must_validate and not", "if False and not"),
     (
         "plumtree_quic/api/buffer.py",
         " and size <= self.max_bytes * factor",
@@ -294,7 +294,7 @@ ALSO = (
     ),
     (_PERSISTENCE, "self._store.waiting_bytes > MAX_WRITE_BACKLOG_BYTES", "False"),
     (
-        "plumtree_quic/node/pubsub/catchup.py",
+        "plumtree_quic/pubsub/catchup.py",
         "if cursor.acked.covers(offset, offset):",
         "if False:",
     ),

@@ -8,8 +8,8 @@ import pytest
 from plumtree_quic import LocalProtocolError, MemoryStore, TimedOut
 from plumtree_quic.concurrency.fork import disown
 from plumtree_quic.node import blocking
-from plumtree_quic.node.pubsub.backlog import Backlog
-from plumtree_quic.node.pubsub.subscription import buffered_messages
+from plumtree_quic.pubsub.backlog import Backlog
+from plumtree_quic.pubsub.subscription import buffered_messages
 from plumtree_quic.testing import cluster
 from tests.rigs.waiting import WAIT_S
 

@@ -33,7 +33,7 @@ async def serving_a_stuck_handler(pki, state_dir):
         stuck = asyncio.create_task(node.request(node.id, b"", 3_600, handler="work"))
         await until(lambda: node.stats()["handlers_running"])
         try:
-            with mock.patch("plumtree_quic.node.rpc.scheduler.longest_wait_s", return_value=0):
+            with mock.patch("plumtree_quic.rpc.scheduler.longest_wait_s", return_value=0):
                 yield node
         finally:
             stuck.cancel()

@@ -3,7 +3,7 @@
 import asyncio
 
 from plumtree_quic import GiveUp, MemoryStore, NotCovered
-from plumtree_quic.node.rpc.requests import OutgoingRequest
+from plumtree_quic.rpc.requests import OutgoingRequest
 from plumtree_quic.store.contract import Committed
 from tests.rigs import inside
 from tests.rigs.durable import Shop, kept, number_of

@@ -7,7 +7,7 @@ from collections import Counter
 from plumtree_quic import MemoryStore, NotCovered, PlumtreeConfig, StorageConfig
 from plumtree_quic.messages.builtin_names import KEEP_PREFIX
 from plumtree_quic.messages.keepers import Offer
-from plumtree_quic.node.rpc.requests import OutgoingRequest
+from plumtree_quic.rpc.requests import OutgoingRequest
 from plumtree_quic.wire.keepers import pack_offer, read_answer
 from tests.rigs import inside
 from tests.rigs.workers import Losses, Worker

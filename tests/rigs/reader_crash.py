@@ -31,10 +31,10 @@ from plumtree_quic import wire
 from plumtree_quic.api.message import Message
 from plumtree_quic.driver.persistence import Persistence
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.node.pubsub.catchup import CatchUp, Cursor
-from plumtree_quic.node.pubsub.chunks import ChunkBuffer
-from plumtree_quic.node.pubsub.encryption import Decrypter
 from plumtree_quic.proto.effects import Deliver
+from plumtree_quic.pubsub.catchup import CatchUp, Cursor
+from plumtree_quic.pubsub.chunks import ChunkBuffer
+from plumtree_quic.pubsub.encryption import Decrypter
 from tests.rigs.broadcast import bundle, key, node
 from tests.rigs.delegates import StoreSource
 from tests.rigs.store import TRUST_ALL_SIGNERS, sqlite_store

@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from plumtree_quic import Gap, HealthStatus, SqliteStore, StoreError, testing
-from plumtree_quic.node.pubsub import ordering
+from plumtree_quic.pubsub import ordering
 from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs import inside
 from tests.rigs.nodes import collect, node

@@ -7,8 +7,8 @@ from click.testing import CliRunner
 from plumtree_quic.cli.sim import seeds
 from plumtree_quic.config import PlumtreeConfig, StorageConfig
 from plumtree_quic.driver.persistence import Persistence
-from plumtree_quic.node.pubsub import catchup
-from plumtree_quic.node.pubsub.fifo import HoldBackQueue
+from plumtree_quic.pubsub import catchup
+from plumtree_quic.pubsub.fifo import HoldBackQueue
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.disks import Disk
 from plumtree_quic.sim.faults import Fault, FaultSchedule

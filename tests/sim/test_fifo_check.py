@@ -4,7 +4,7 @@ import pytest
 
 from plumtree_quic import PlumtreeConfig
 from plumtree_quic.config import SyncConfig
-from plumtree_quic.node.pubsub.fifo import HoldBackQueue
+from plumtree_quic.pubsub.fifo import HoldBackQueue
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import NetworkConditions
 from plumtree_quic.sim.fifo_check import GAP_TIMEOUT_S, FifoChecker

@@ -7,7 +7,7 @@ import attrs
 import pytest
 
 from plumtree_quic import LinkError, PlumtreeConfig, PlumtreeError, Policy, TimedOut
-from plumtree_quic.node.rpc.service import RpcService
+from plumtree_quic.rpc.service import RpcService
 from plumtree_quic.runtime.callbacks import Callbacks
 from plumtree_quic.runtime.metadata import Metadata
 from plumtree_quic.runtime.state import NodeState

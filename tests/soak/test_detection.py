@@ -21,10 +21,6 @@ from plumtree_quic.node.keepers.keeper import Keeper
 from plumtree_quic.node.keepers.outbox import Outbox
 from plumtree_quic.node.maps.checks import EntryChecks
 from plumtree_quic.node.maps.copy import MapCopy
-from plumtree_quic.node.pubsub.encryption import Decrypter
-from plumtree_quic.node.pubsub.fifo import HoldBackQueue
-from plumtree_quic.node.pubsub.handover import Handover
-from plumtree_quic.node.pubsub.readers import Refetched
 from plumtree_quic.observe.losses import LossWatch
 from plumtree_quic.proto.groups import horizon, replica
 from plumtree_quic.proto.groups.backlog import Backlog, Parcel
@@ -35,6 +31,10 @@ from plumtree_quic.proto.groups.sleepers import Sleepers
 from plumtree_quic.proto.keepers.declared import DeclaredGroup
 from plumtree_quic.proto.keepers.kept_group import KeptGroup
 from plumtree_quic.proto.keepers.ledger import Ledger
+from plumtree_quic.pubsub.encryption import Decrypter
+from plumtree_quic.pubsub.fifo import HoldBackQueue
+from plumtree_quic.pubsub.handover import Handover
+from plumtree_quic.pubsub.readers import Refetched
 from plumtree_quic.security.private import key_wrap, release
 from plumtree_quic.security.private.keyring import Keyring, TopicKey
 from plumtree_quic.store.memory import MemoryStore

@@ -72,7 +72,7 @@ async def test_subscribers_can_reply_with_broadcasts(is_thread):
 
 
 async def test_requests_find_a_newly_registered_handler(monkeypatch):
-    monkeypatch.setattr("plumtree_quic.node.rpc.routing.NO_HANDLER_WAIT_S", 0.1)
+    monkeypatch.setattr("plumtree_quic.rpc.routing.NO_HANDLER_WAIT_S", 0.1)
     a, b = fake_nodes()
 
     @b.handler("price")

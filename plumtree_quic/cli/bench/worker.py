@@ -22,7 +22,7 @@ from plumtree_quic.config import NodeSettings, RawValue, Settings
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.node import Delegate
-from plumtree_quic.node.pubsub.subscription import Subscription
+from plumtree_quic.pubsub.subscription import Subscription
 
 _HEARTBEAT_INTERVAL_S = 0.5
 

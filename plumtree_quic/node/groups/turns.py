@@ -16,12 +16,12 @@ from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keepers import Answer, Shape
 from plumtree_quic.node.groups.members import GroupMembers
 from plumtree_quic.node.groups.parcels import Parcels
-from plumtree_quic.node.rpc.requests import OutgoingRequest, Requests
 from plumtree_quic.proto.groups.answers import progress_of
 from plumtree_quic.proto.groups.backlog import Entry
 from plumtree_quic.proto.groups.hold import Hold
 from plumtree_quic.proto.groups.replica import Replica
 from plumtree_quic.proto.groups.versions import POLL_INTERVAL_S, Version
+from plumtree_quic.rpc.requests import OutgoingRequest, Requests
 from plumtree_quic.runtime.supervisor import SupervisedTask
 from plumtree_quic.wire.keepers import pack_answer, pack_offer, read_answer, read_offer
 

@@ -14,9 +14,9 @@ from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.node.keepers.archive import DUE_NAME, Archive
 from plumtree_quic.node.keepers.intake import MAX_WAIT_S
-from plumtree_quic.node.pubsub.encryption import Decrypter
 from plumtree_quic.proto.groups.sets import SeqSets
 from plumtree_quic.proto.keepers.directory import Directory
+from plumtree_quic.pubsub.encryption import Decrypter
 
 
 @attrs.define(eq=False, repr=False)

@@ -18,13 +18,13 @@ from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.node.keepers.declarations import undeclared_error, unknown_group_error
 from plumtree_quic.node.keepers.holdings import Holdings
-from plumtree_quic.node.pubsub.encryption import Decrypter
 from plumtree_quic.observe.application import KeptGroupStats
 from plumtree_quic.proto.groups.sets import SeqSets
 from plumtree_quic.proto.keepers.declared import DeclaredGroup
 from plumtree_quic.proto.keepers.directory import Directory
 from plumtree_quic.proto.keepers.group_jobs import GroupJobs
 from plumtree_quic.proto.keepers.pending import PendingJobs
+from plumtree_quic.pubsub.encryption import Decrypter
 from plumtree_quic.store.contract import StoredBundle
 
 # Retries are published concurrently, so that they share a commit.

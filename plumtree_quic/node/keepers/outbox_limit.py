@@ -10,8 +10,8 @@ from plumtree_quic.driver.publish.publisher import CHUNK_BYTES
 from plumtree_quic.errors import OutboxFull
 from plumtree_quic.ids import NodeId
 from plumtree_quic.node.keepers.holdings import Holdings
-from plumtree_quic.node.pubsub.broadcaster import OnSequenced
 from plumtree_quic.proto.keepers.directory import Directory
+from plumtree_quic.pubsub.broadcaster import OnSequenced
 from plumtree_quic.wire import MAX_PAYLOAD_BYTES
 
 

@@ -15,12 +15,12 @@ from plumtree_quic.api.message import Message
 from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.config.patterns import Topic
 from plumtree_quic.errors import ConfigError
-from plumtree_quic.node.pubsub.broadcaster import Broadcaster
-from plumtree_quic.node.rpc.builtins import Builtin
-from plumtree_quic.node.rpc.service import RpcService
 from plumtree_quic.observe.application import REFUSAL_REASONS, MapStats
 from plumtree_quic.observe.callback_health import CallbackIssue
 from plumtree_quic.observe.windows import WINDOW_S
+from plumtree_quic.pubsub.broadcaster import Broadcaster
+from plumtree_quic.rpc.builtins import Builtin
+from plumtree_quic.rpc.service import RpcService
 from plumtree_quic.runtime.state import NodeState
 from plumtree_quic.runtime.supervisor import SupervisedTask
 from plumtree_quic.wire import MAX_PAYLOAD_BYTES

@@ -11,7 +11,7 @@ from plumtree_quic.driver.counters import Counters
 from plumtree_quic.driver.direct.piece_sender import HEADROOM_BYTES, OutgoingTransfer, PieceSender
 from plumtree_quic.driver.small_traffic import SmallTraffic
 from plumtree_quic.messages.link import Lane
-from plumtree_quic.node.rpc.transport import RpcTransport
+from plumtree_quic.rpc.transport import RpcTransport
 from plumtree_quic.runtime.state import NodeState
 from plumtree_quic.wire import PIECE_BYTES
 

@@ -11,7 +11,7 @@ from plumtree_quic.proto.groups.replica import Replica
 from plumtree_quic.testing import cluster
 from tests.node.groups.test_durable_joins import drop_later_chunks, private  # noqa: F401
 from tests.node.groups.test_gaps import LARGE, TOPICS, join_without_keys, open_gap
-from tests.node.pubsub.test_large import stop_before
+from tests.pubsub.test_large import stop_before
 from tests.rigs.durable import KEYS, Shop
 from tests.rigs.private import drop_keys, filter_frames, virtual
 from tests.rigs.workers import Losses

@@ -9,7 +9,7 @@ import pytest
 from plumtree_quic import MemoryStore, PlumtreeConfig
 from plumtree_quic.testing import cluster
 from tests.node.groups.test_durable_joins import drop_later_chunks, private  # noqa: F401
-from tests.node.pubsub.test_large import stop_before
+from tests.pubsub.test_large import stop_before
 from tests.rigs.durable import KEYS, Shop
 from tests.rigs.marks import matrix
 from tests.rigs.private import drop_keys, virtual

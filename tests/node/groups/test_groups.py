@@ -14,8 +14,8 @@ from plumtree_quic.cli.status import show_status, stdout_console
 from plumtree_quic.config import SyncConfig
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages.groups import ForwardedBundle, Report
-from plumtree_quic.node.rpc.requests import OutgoingRequest
 from plumtree_quic.proto.groups import replica
+from plumtree_quic.rpc.requests import OutgoingRequest
 from plumtree_quic.security.signatures import SignatureKind
 from plumtree_quic.testing import cluster, fake_nodes
 from plumtree_quic.wire.groups import pack_report

@@ -8,7 +8,7 @@ import pytest
 
 from plumtree_quic import PlumtreeConfig
 from plumtree_quic.testing import cluster
-from tests.node.pubsub.test_large import stop_before
+from tests.pubsub.test_large import stop_before
 from tests.rigs import inside
 from tests.rigs.marks import group_kinds
 from tests.rigs.private import policy_text, quiet_config, read_rule, virtual

@@ -29,8 +29,8 @@ from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.node.keepers import copies as copies_module
 from plumtree_quic.node.keepers import intake
 from plumtree_quic.node.keepers.saved_ledgers import SavedLedgers
-from plumtree_quic.node.rpc.builtins import Builtin
 from plumtree_quic.proto.keepers import declared as declared_module
+from plumtree_quic.rpc.builtins import Builtin
 from plumtree_quic.testing import cluster
 from plumtree_quic.wire import copies
 from plumtree_quic.wire.keepers import pack_claim

@@ -9,8 +9,8 @@ from plumtree_quic.driver.clocks import wall_ms
 from plumtree_quic.messages.builtin_names import NOTICE_HANDLER
 from plumtree_quic.messages.keepers import Shape
 from plumtree_quic.node.keepers import notices
-from plumtree_quic.node.rpc.requests import OutgoingRequest
 from plumtree_quic.proto.keepers import directory, lifetime, notice_table
+from plumtree_quic.rpc.requests import OutgoingRequest
 from plumtree_quic.security.signatures import SignatureKind
 from plumtree_quic.testing import cluster
 from plumtree_quic.wire.notices import build_notice, pack_notice

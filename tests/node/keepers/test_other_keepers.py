@@ -8,8 +8,8 @@ from plumtree_quic import MemoryStore, PlumtreeConfig
 from plumtree_quic.errors import NoHandler
 from plumtree_quic.messages.builtin_names import INQUIRY_HANDLER
 from plumtree_quic.messages.keepers import MAX_RANGES, Inquiry, Question
-from plumtree_quic.node.rpc.requests import OutgoingRequest
 from plumtree_quic.proto.keepers.other_keepers import CLAIM_TIMEOUT_S
+from plumtree_quic.rpc.requests import OutgoingRequest
 from plumtree_quic.testing import cluster
 from plumtree_quic.wire.keepers import pack_inquiry, read_claim
 from tests.node.keepers.test_keepers import stop

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from plumtree_quic import LinkError, NoHandler
-from plumtree_quic.node.rpc.routing import NO_HANDLER_WAIT_S
+from plumtree_quic.rpc.routing import NO_HANDLER_WAIT_S
 from plumtree_quic.testing import cluster
 from tests.rigs.lifecycle import in_virtual_time, pair, start
 

@@ -21,9 +21,9 @@ from plumtree_quic.admin.application import ApplicationRecorder
 from plumtree_quic.admin.metrics import render
 from plumtree_quic.cli.status import show_status, stdout_console
 from plumtree_quic.messages.maps import MapEntry, MapPage
-from plumtree_quic.node.rpc.builtins import Builtin
-from plumtree_quic.node.rpc.requests import OutgoingRequest
 from plumtree_quic.proto.maps import state
+from plumtree_quic.rpc.builtins import Builtin
+from plumtree_quic.rpc.requests import OutgoingRequest
 from plumtree_quic.testing import cluster, fake_nodes
 from plumtree_quic.wire.maps import pack_page
 from tests.rigs import inside

@@ -12,8 +12,8 @@ It uses these mechanisms:
   positions.py). The node takes what it is still owed out of its baseline, or reports it as lost
   (refetch.py).
 - A backlog is what one subscriber had not started. It travels in the absence or the store, and
-  only that subscriber gets it (node/pubsub/handover.py and resumption.py).
-- The bookmark is the store offset at which the subscribers stopped (node/pubsub/bookmark.py).
+  only that subscriber gets it (pubsub/handover.py and resumption.py).
+- The bookmark is the store offset at which the subscribers stopped (pubsub/bookmark.py).
 - A leaving node moves the bookmark, or the start of its outage, back to any message that is
   incomplete, lacks a key or is held back (node/undelivered.py). Later messages can then repeat.
 
@@ -50,12 +50,12 @@ A `MemoryStore` object that is reused keeps its contents, so its node starts as 
 
 These modules decide what the node reports, or what its groups run:
 
-- node/pubsub/absence.py triggers `on_gap` after an absence that may have hidden a loss.
+- pubsub/absence.py triggers `on_gap` after an absence that may have hidden a loss.
 - driver/past_epochs.py lets a FIFO subscription notice a gap at the end of an earlier epoch.
 - driver/reported_gaps.py saves the reported gaps in the store, so that they are reported only once.
 - node/groups/history.py makes a new replica leave a declared group's earlier jobs to the keepers.
 
-The tests are in tests/node/pubsub/. The first four are in test_restart_table.py.
+The tests are in tests/pubsub/. The first four are in test_restart_table.py.
 
 1. test_first_join_skips_history_unless_it_is_requested
 2. test_restarted_node_gets_what_it_missed

@@ -1,0 +1,175 @@
+"""Names a node's subscriptions, so that each can be recognized in the node's next process."""
+
+import weakref
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import count
+
+import attrs
+
+from plumtree_quic import structs
+from plumtree_quic.api.message import Message
+from plumtree_quic.api.subscribe import SubscribeOptions
+from plumtree_quic.config.patterns import Topic
+from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.absences import Backlog, SubscriberName, digest_of
+from plumtree_quic.pubsub.subscription import AnySubscription
+from plumtree_quic.store.contract import StoredBundle, StreamKey
+
+Ranges = Mapping[StreamKey, Intervals]
+"""Sequence numbers by stream."""
+
+
+@structs.define(eq=False)
+class Reader:
+    """What a restart needs to know about one subscription.
+
+    Attributes:
+        is_registered: whether it belongs to a subscriber that was registered before the start.
+        backlog: what it has inherited from the previous process.
+    """
+
+    options: SubscribeOptions
+    name: SubscriberName
+    is_registered: bool
+    backlog: Backlog | None = None
+
+    @property
+    def is_group(self) -> bool:
+        """Whether it feeds a queue group."""
+        return self.options.factory is not None
+
+    @property
+    def is_builtin(self) -> bool:
+        """Whether it feeds a shared map."""
+        return self.options.subscriber is not None and self.options.subscriber.is_builtin
+
+    @property
+    def has_own_position(self) -> bool:
+        """Whether a durable name or `since` decides where it starts."""
+        return bool(self.options.name) or self.options.since_ms is not None
+
+    @property
+    def can_resume(self) -> bool:
+        """Whether its unread messages are left to the next process."""
+        options = self.options
+        is_anonymous = options.is_client and not options.resume_id
+        is_lossy = options.when_full in ("drop_oldest", "drop_newest")
+        return not (
+            self.is_group or self.is_builtin or self.has_own_position or is_anonymous or is_lossy
+        )
+
+    @property
+    def reloads_after_gaps(self) -> bool:
+        """Whether the application recovers from a loss by itself, with `on_gap`."""
+        if (subscriber := self.options.subscriber) is not None:
+            return subscriber.has_on_gap
+        # The node cannot tell whether a client acts on the gaps that it forwards.
+        return self.options.on_gap is not None and not self.options.is_client
+
+
+def _topics_digest(options: SubscribeOptions) -> bytes:
+    if options.resume_id:
+        return digest_of(f"client {options.uid} {options.resume_id}")
+    names = sorted(
+        (str(each), isinstance(each, Topic) and "*" in each) for each in options.patterns
+    )
+    return digest_of(repr(names))
+
+
+@attrs.define(eq=False, repr=False)
+class Readers:
+    """A node's subscriptions, for as long as anything else references them."""
+
+    _readers: weakref.WeakKeyDictionary[AnySubscription, Reader] = attrs.field(
+        factory=weakref.WeakKeyDictionary
+    )
+    # The names of the subscriptions that are open, or whose subscriber is.
+    _names: weakref.WeakValueDictionary[SubscriberName, AnySubscription] = attrs.field(
+        factory=weakref.WeakValueDictionary
+    )
+    # The number of subscribers that were registered before the start, by their topics.
+    _registered: Counter[bytes] = attrs.field(factory=Counter)
+
+    def __iter__(self) -> Iterator[tuple[AnySubscription, Reader]]:
+        return iter(list(self._readers.items()))
+
+    def get(self, subscription: AnySubscription) -> Reader | None:
+        """Return a subscription's reader."""
+        return self._readers.get(subscription)
+
+    def expect(self, registered: Iterable[SubscribeOptions]) -> None:
+        """Note the subscribers that are about to be opened at the start."""
+        readers = (self.describe(each, is_registered=True) for each in registered)
+        self._registered.update(each.name.topics for each in readers if each.can_resume)
+
+    def describe(self, options: SubscribeOptions, *, is_registered: bool) -> Reader:
+        """Name a subscription that is about to open. Equal ones are numbered in that order."""
+        topics = _topics_digest(options)
+        function = "" if options.subscriber is None else options.subscriber.name
+        names = (SubscriberName(topics, digest_of(f"{function} {index}")) for index in count())
+        name = next(
+            each for each in names if (other := self._names.get(each)) is None or not other.is_open
+        )
+        return Reader(options, name, is_registered)
+
+    def add(self, subscription: AnySubscription, reader: Reader) -> None:
+        """Record a subscription that has opened."""
+        self._readers[subscription] = reader
+        if reader.can_resume:
+            self._names[reader.name] = subscription
+
+    def is_heir(self, reader: Reader, backlog: Backlog) -> bool:
+        """Whether a backlog is a reader's. The function counts only if the topics are shared."""
+        if not reader.can_resume or reader.name.topics != backlog.name.topics:
+            return False
+        is_shared = backlog.is_shared or self._registered[reader.name.topics] > reader.is_registered
+        return reader.name == backlog.name or not is_shared
+
+
+@structs.frozen
+class Refetched:
+    """Keeps the `reserved` messages from a subscription, unless they are `claimed` for it."""
+
+    reserved: Ranges
+    claimed: Ranges
+
+    def excludes(self, stored: StoredBundle) -> bool:
+        """Whether none of a bundle's messages are for this subscription."""
+        return _overlaps(self.reserved, stored) and not _overlaps(self.claimed, stored)
+
+    def select(self, stored: StoredBundle, messages: Sequence[Message]) -> Sequence[Message]:
+        """Return those of a bundle's messages that are for this subscription."""
+        return _select(self.claimed, stored, messages, _overlaps(self.reserved, stored))
+
+
+@structs.frozen
+class Reread:
+    """Like `Refetched`, for a subscription that reads the store offsets `start` to `end` again."""
+
+    start: int
+    end: int
+    claimed: Ranges
+
+    def excludes(self, stored: StoredBundle) -> bool:
+        """See `Refetched`."""
+        return self.start < stored.next_at <= self.end and not _overlaps(self.claimed, stored)
+
+    def select(self, stored: StoredBundle, messages: Sequence[Message]) -> Sequence[Message]:
+        """See `Refetched`."""
+        return _select(self.claimed, stored, messages, self.start < stored.next_at <= self.end)
+
+
+def _overlaps(ranges: Ranges, stored: StoredBundle) -> bool:
+    bundle = stored.bundle
+    seqs = ranges.get((bundle.origin, bundle.epoch))
+    return seqs is not None and seqs.overlaps(bundle.first, bundle.last)
+
+
+def _select(
+    claimed: Ranges, stored: StoredBundle, messages: Sequence[Message], is_reserved: bool
+) -> Sequence[Message]:
+    if not is_reserved:
+        return messages
+    seqs = claimed.get((stored.bundle.origin, stored.bundle.epoch)) or Intervals()
+    return [each for each in messages if seqs.covers(each.seq, each.seq)]
