@@ -17,7 +17,7 @@ LOCAL_PATH = re.compile(r"(?<![\w.>-])(/(home|root|Users|work|tmp/venv)/\w|[A-Z]
 LOCAL_PATH_HINTS = (*(f"/{name}/" for name in ("home", "root", "Users", "work", "venv")), ":\\\\")
 PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----\s*[A-Za-z0-9+/=]{16}")
 ABOVE_API = re.compile(
-    r"plumtree_quic(\.| import .*\b)(node|pubsub|rpc|runtime|client|driver|Node|\w*Client)\b"
+    r"plumtree_quic(\.| import .*\b)(node|maps|pubsub|rpc|runtime|client|driver|Node|\w*Client)\b"
 )
 MAX_POSITIONAL_ARGUMENTS = 7
 # These take any number of values, which have no names.

@@ -8,9 +8,9 @@ from plumtree_quic.api.maps import TEXT_MARK, check_value_size
 from plumtree_quic.client.protocol.frames import ClientFrame
 from plumtree_quic.config.arguments import check_timeout
 from plumtree_quic.errors import ConfigError, WireError, quote
+from plumtree_quic.maps.copy import MapCopy
 from plumtree_quic.messages.maps import MapItems
 from plumtree_quic.node import Node
-from plumtree_quic.node.maps.copy import MapCopy
 from plumtree_quic.node.node import lifecycle_of
 from plumtree_quic.wire.maps import pack_items, read_items
 

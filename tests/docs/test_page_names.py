@@ -106,7 +106,7 @@ async def test_fields_counters_and_arguments_on_operator_pages_exist(pki):
         ("api/retries", r'"(\w+)":'),
         ("logs", r'"(\w+)"'),
         ("rpc/request_stats", r'"(\w+)"'),
-        ("node/maps/file", r'"event": "(\w+)'),
+        ("maps/file", r'"event": "(\w+)'),
         ("security/policy_file", r'"(\w+)"'),
         ("testing/plugin", r"def (plumtree_\w+)"),
     ):

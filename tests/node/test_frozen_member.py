@@ -8,7 +8,7 @@ import asyncio
 import pytest
 
 from plumtree_quic import MemoryStore
-from plumtree_quic.node.maps.comparisons import REQUEST_TIMEOUT_S
+from plumtree_quic.maps.comparisons import REQUEST_TIMEOUT_S
 from plumtree_quic.proto.flow.coverage import MAX_OPEN_QUERIES
 from plumtree_quic.proto.flow.shared_queries import QUERY_TIMEOUT_S
 from plumtree_quic.proto.keepers.kept_group import CALL_TIMEOUT_S

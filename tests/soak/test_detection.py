@@ -10,6 +10,8 @@ from plumtree_quic import Node
 from plumtree_quic.driver.auth.sealer import Sealer
 from plumtree_quic.driver.private.key_relay import KeyRelay
 from plumtree_quic.driver.private.key_server import KeyServer
+from plumtree_quic.maps.checks import EntryChecks
+from plumtree_quic.maps.copy import MapCopy
 from plumtree_quic.messages.copies import Verdict
 from plumtree_quic.messages.maps import Attribution
 from plumtree_quic.node.groups import group, parcels
@@ -19,8 +21,6 @@ from plumtree_quic.node.keepers.copies import Copies
 from plumtree_quic.node.keepers.departure import Departure
 from plumtree_quic.node.keepers.keeper import Keeper
 from plumtree_quic.node.keepers.outbox import Outbox
-from plumtree_quic.node.maps.checks import EntryChecks
-from plumtree_quic.node.maps.copy import MapCopy
 from plumtree_quic.observe.losses import LossWatch
 from plumtree_quic.proto.groups import horizon, replica
 from plumtree_quic.proto.groups.backlog import Backlog, Parcel

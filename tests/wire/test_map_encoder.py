@@ -5,10 +5,10 @@ import random
 import pytest
 
 from plumtree_quic import NodeId
+from plumtree_quic.maps.file import MapFile
+from plumtree_quic.maps.protocol.state import MapState
 from plumtree_quic.messages.keys import Audience
 from plumtree_quic.messages.maps import UNKNOWN, Attribution
-from plumtree_quic.node.maps.file import MapFile
-from plumtree_quic.proto.maps.state import MapState
 from plumtree_quic.wire import map_encoder, maps
 
 AUTHORS = [UNKNOWN, *(Attribution(NodeId(f"spiffe://test/{name}")) for name in "abc")]
@@ -18,7 +18,7 @@ AUTHORS = [UNKNOWN, *(Attribution(NodeId(f"spiffe://test/{name}")) for name in "
 def test_every_kind_of_change_is_encoded(monkeypatch, block_size):
     monkeypatch.setattr(map_encoder, "MIN_BLOCK_ENTRIES", block_size)
     monkeypatch.setattr(map_encoder, "MAX_BLOCK_ENTRIES", 3 * block_size)
-    monkeypatch.setattr("plumtree_quic.proto.maps.state.MAX_TOMBSTONES", 3)
+    monkeypatch.setattr("plumtree_quic.maps.protocol.state.MAX_TOMBSTONES", 3)
     rng = random.Random(1)
     state = MapState()
     encoder = map_encoder.MapEncoder()

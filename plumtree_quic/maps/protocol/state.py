@@ -10,6 +10,7 @@ from typing import Literal
 
 import attrs
 
+from plumtree_quic.maps.protocol.tables import EntryTable, EvictedTombstones, bucket_of
 from plumtree_quic.messages.keys import Audience
 from plumtree_quic.messages.maps import (
     BUCKETS,
@@ -25,7 +26,6 @@ from plumtree_quic.messages.maps import (
     first_page,
     size_of,
 )
-from plumtree_quic.proto.maps.tables import EntryTable, EvictedTombstones, bucket_of
 
 # Writers on different sides of a partition can each fill the map, so receivers accept more.
 MAX_MERGED_BYTES = 2 * MAX_MAP_BYTES

@@ -6,9 +6,9 @@ import pytest
 
 from plumtree_quic import Delegate, MapNotReady
 from plumtree_quic.admin import client_maps
+from plumtree_quic.maps.protocol.state import MapState
 from plumtree_quic.messages.keys import Audience
 from plumtree_quic.messages.maps import Attribution
-from plumtree_quic.proto.maps.state import MapState
 from tests.rigs import inside
 from tests.rigs.map_policies import NAME, nodes_in
 from tests.rigs.private import policy_text, virtual

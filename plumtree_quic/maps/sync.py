@@ -14,10 +14,10 @@ from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.node.maps.comparisons import Comparisons
-from plumtree_quic.node.maps.copy import MapCopy
-from plumtree_quic.proto.maps.audiences import AudienceUpdate
-from plumtree_quic.proto.maps.planner import MAX_PAUSE_S, MIN_PAUSE_S, Copies, Planner
+from plumtree_quic.maps.comparisons import Comparisons
+from plumtree_quic.maps.copy import MapCopy
+from plumtree_quic.maps.protocol.audiences import AudienceUpdate
+from plumtree_quic.maps.protocol.planner import MAX_PAUSE_S, MIN_PAUSE_S, Copies, Planner
 from plumtree_quic.rates import poll_interval
 from plumtree_quic.rpc.transport import RpcTransport
 from plumtree_quic.security.policy import Policy

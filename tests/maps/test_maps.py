@@ -20,8 +20,8 @@ from plumtree_quic.admin import reports
 from plumtree_quic.admin.application import ApplicationRecorder
 from plumtree_quic.admin.metrics import render
 from plumtree_quic.cli.status import show_status, stdout_console
+from plumtree_quic.maps.protocol import state
 from plumtree_quic.messages.maps import MapEntry, MapPage
-from plumtree_quic.proto.maps import state
 from plumtree_quic.rpc.builtins import Builtin
 from plumtree_quic.rpc.requests import OutgoingRequest
 from plumtree_quic.testing import cluster, fake_nodes
@@ -178,7 +178,7 @@ async def test_symbolic_link_is_reported_and_not_set_aside():
 
 @virtual
 async def test_write_cannot_delete_more_keys_than_there_are_tombstones(monkeypatch):
-    monkeypatch.setattr("plumtree_quic.node.maps.copy.MAX_TOMBSTONES", 2)
+    monkeypatch.setattr("plumtree_quic.maps.copy.MAX_TOMBSTONES", 2)
     async with fleet_of("w1") as fleet:
         await fleet.maps["w1"].put_many(dict.fromkeys("abc", b"on"))
         with pytest.raises(MapFull, match="cannot delete more than 2 keys"):

@@ -5,11 +5,11 @@ import asyncio
 import pytest
 
 from plumtree_quic.admin import client_maps
+from plumtree_quic.maps import comparisons
+from plumtree_quic.maps.file import MapFile
+from plumtree_quic.maps.protocol import state, tables
+from plumtree_quic.maps.protocol.state import MapState
 from plumtree_quic.messages.maps import MapEntry
-from plumtree_quic.node.maps import comparisons
-from plumtree_quic.node.maps.file import MapFile
-from plumtree_quic.proto.maps import state, tables
-from plumtree_quic.proto.maps.state import MapState
 from tests.rigs.map_fleet import fleet_of
 from tests.rigs.map_policies import NAME, nodes_in
 from tests.rigs.private import policy_text, virtual

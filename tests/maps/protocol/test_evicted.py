@@ -6,12 +6,12 @@ import pytest
 
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId
+from plumtree_quic.maps.protocol import state as state_module
+from plumtree_quic.maps.protocol import tables
+from plumtree_quic.maps.protocol.audiences import AudienceUpdate
+from plumtree_quic.maps.protocol.state import MapState
 from plumtree_quic.messages.keys import Audience
 from plumtree_quic.messages.maps import Attribution, Comparison, MapEntry
-from plumtree_quic.proto.maps import state as state_module
-from plumtree_quic.proto.maps import tables
-from plumtree_quic.proto.maps.audiences import AudienceUpdate
-from plumtree_quic.proto.maps.state import MapState
 from plumtree_quic.wire.maps import pack_items, pack_page, read_page
 
 NOW = 10**15

@@ -7,7 +7,7 @@ import os
 import pytest
 
 from plumtree_quic import ConfigError, TimedOut, system
-from plumtree_quic.node.maps import file as map_file
+from plumtree_quic.maps import file as map_file
 from plumtree_quic.runtime import state_dir
 from plumtree_quic.testing import cluster
 from tests.rigs.map_fleet import fleet_of

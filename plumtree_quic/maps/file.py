@@ -18,9 +18,9 @@ import attrs
 
 from plumtree_quic.concurrency.threads import in_thread
 from plumtree_quic.errors import StoreError, WireError
+from plumtree_quic.maps.protocol.state import MapState
+from plumtree_quic.maps.protocol.tables import EntryTable
 from plumtree_quic.messages.maps import Attributions, MapEntry, MapItems
-from plumtree_quic.proto.maps.state import MapState
-from plumtree_quic.proto.maps.tables import EntryTable
 from plumtree_quic.runtime.state_dir import is_damage, read_file, write_atomically
 from plumtree_quic.wire.map_encoder import MapEncoder
 from plumtree_quic.wire.maps import read_attributed

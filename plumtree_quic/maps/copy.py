@@ -13,12 +13,12 @@ from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.config.arguments import check_timeout
 from plumtree_quic.errors import MapFull, MapNotReady, NotAllowed, TimedOut, WireError
 from plumtree_quic.ids import NodeId
+from plumtree_quic.maps.file import MapFile
+from plumtree_quic.maps.protocol.state import DEFAULT_VERSION, MAX_TOMBSTONES, MapState
+from plumtree_quic.maps.types import MapTypes
 from plumtree_quic.messages.builtin_names import MAP_PREFIX
 from plumtree_quic.messages.keys import MAX_AUDIENCE_BYTES, PUBLIC, Audience
 from plumtree_quic.messages.maps import MAX_MAP_BYTES, UNKNOWN, Attribution, Attributions, MapItems
-from plumtree_quic.node.maps.file import MapFile
-from plumtree_quic.node.maps.types import MapTypes
-from plumtree_quic.proto.maps.state import DEFAULT_VERSION, MAX_TOMBSTONES, MapState
 from plumtree_quic.pubsub.broadcaster import Broadcaster
 from plumtree_quic.runtime.state import NodeState
 from plumtree_quic.wire.maps import change_headers, read_change

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from plumtree_quic import HandlerBusy, HealthStatus, LinkError, Node, NodeClosed
-from plumtree_quic.node.maps.sync import LOAD_TIMEOUT_S
+from plumtree_quic.maps.sync import LOAD_TIMEOUT_S
 from plumtree_quic.rpc import handlers
 from plumtree_quic.testing import cluster
 from tests.rigs import clients

@@ -10,9 +10,9 @@ from collections.abc import Collection
 import attrs
 
 from plumtree_quic.ids import NodeId
+from plumtree_quic.maps.protocol.state import MapState, is_far_ahead
 from plumtree_quic.messages.keys import Audience
 from plumtree_quic.messages.maps import Attribution, MapItems
-from plumtree_quic.proto.maps.state import MapState, is_far_ahead
 
 
 @attrs.define(eq=False, repr=False)

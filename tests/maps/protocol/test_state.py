@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId
+from plumtree_quic.maps.protocol.audiences import AudienceUpdate
+from plumtree_quic.maps.protocol.state import MapState
 from plumtree_quic.messages.keys import Audience
 from plumtree_quic.messages.maps import UNKNOWN, Attribution, Comparison, MapEntry, MapPage
-from plumtree_quic.proto.maps.audiences import AudienceUpdate
-from plumtree_quic.proto.maps.state import MapState
 from plumtree_quic.wire import MAX_PAYLOAD_BYTES
 from plumtree_quic.wire import maps as codec
 from plumtree_quic.wire.values import pack

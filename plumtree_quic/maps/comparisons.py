@@ -11,12 +11,12 @@ import attrs
 
 from plumtree_quic.errors import NotAllowed, PlumtreeError, WireError
 from plumtree_quic.ids import NodeId
+from plumtree_quic.maps.checks import EntryChecks
+from plumtree_quic.maps.copy import MapCopy
+from plumtree_quic.maps.protocol.planner import Planner
+from plumtree_quic.maps.protocol.refusals import Refusals, Rejection, Supplier
+from plumtree_quic.maps.protocol.state import hash_of
 from plumtree_quic.messages.maps import Comparison, MapPage
-from plumtree_quic.node.maps.checks import EntryChecks
-from plumtree_quic.node.maps.copy import MapCopy
-from plumtree_quic.proto.maps.planner import Planner
-from plumtree_quic.proto.maps.refusals import Refusals, Rejection, Supplier
-from plumtree_quic.proto.maps.state import hash_of
 from plumtree_quic.rpc.requests import OutgoingRequest, Requests
 from plumtree_quic.wire.maps import pack_comparison, read_page
 

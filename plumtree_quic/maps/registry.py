@@ -26,8 +26,8 @@ from plumtree_quic.runtime.supervisor import SupervisedTask
 from plumtree_quic.wire import MAX_PAYLOAD_BYTES
 
 if TYPE_CHECKING:
-    from plumtree_quic.node.maps.file import MapFile
-    from plumtree_quic.node.maps.sync import MapSync
+    from plumtree_quic.maps.file import MapFile
+    from plumtree_quic.maps.sync import MapSync
 
 
 def subscription_for(name: str) -> SubscribeOptions:
@@ -53,10 +53,10 @@ class Maps:
 
     def add(self, name: str) -> MapSync:
         """Open a map. The caller subscribes it to its topic. Raises ConfigError."""
-        from plumtree_quic.node.maps.checks import EntryChecks
-        from plumtree_quic.node.maps.comparisons import Comparisons
-        from plumtree_quic.node.maps.copy import MapCopy
-        from plumtree_quic.node.maps.sync import MapSync
+        from plumtree_quic.maps.checks import EntryChecks
+        from plumtree_quic.maps.comparisons import Comparisons
+        from plumtree_quic.maps.copy import MapCopy
+        from plumtree_quic.maps.sync import MapSync
 
         if self._max_message_bytes < MAX_PAYLOAD_BYTES:
             raise ConfigError(f"shared maps need a max_message_size of {MAX_PAYLOAD_BYTES} or more")
@@ -86,7 +86,7 @@ class Maps:
                 sync.copy.has_file = file is not None and file.load()
 
     def _file_of(self, sync: MapSync) -> MapFile | None:
-        from plumtree_quic.node.maps.file import MapFile
+        from plumtree_quic.maps.file import MapFile
 
         if (state_dir := self._state.slot.state_dir) is None:
             return None

@@ -8,7 +8,7 @@ import attrs
 import pytest
 
 from plumtree_quic import ConfigError, NodeId, PlumtreeConfig, Policy
-from plumtree_quic.proto.maps.planner import MAX_PAUSE_S, Copies, Planner
+from plumtree_quic.maps.protocol.planner import MAX_PAUSE_S, Copies, Planner
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.map_fleet import fleet_of

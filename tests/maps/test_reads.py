@@ -10,7 +10,7 @@ import pytest
 from plumtree_quic import AsyncClient, Client, InvalidPayload
 from plumtree_quic.api import map_reads
 from plumtree_quic.api.maps import Values
-from plumtree_quic.node.maps.handles import BlockingSharedMap
+from plumtree_quic.maps.handles import BlockingSharedMap
 from plumtree_quic.testing import cluster
 from tests.rigs.clients import serving
 from tests.rigs.map_fleet import fleet_of

@@ -20,7 +20,7 @@ from plumtree_quic.config.arguments import check_timeout
 from plumtree_quic.errors import InvalidPayload, NodeClosed
 
 if TYPE_CHECKING:
-    from plumtree_quic.node.maps.copy import MapCopy
+    from plumtree_quic.maps.copy import MapCopy
 
 _T = TypeVar("_T")
 

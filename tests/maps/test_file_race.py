@@ -2,8 +2,8 @@
 
 import asyncio
 
-from plumtree_quic.node.maps import file
-from plumtree_quic.proto.maps.state import MapState
+from plumtree_quic.maps import file
+from plumtree_quic.maps.protocol.state import MapState
 
 
 async def test_save_does_not_spin_on_a_write_whose_callback_has_yet_to_run(tmp_path, monkeypatch):

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from plumtree_quic import LinkError, MemoryStore, NodeClosed, PlumtreeConfig
-from tests.node.maps.test_startup import events, make_node, recorder, without_writer
+from tests.maps.test_startup import events, make_node, recorder, without_writer
 from tests.rigs.map_fleet import fleet_of
 from tests.rigs.private import virtual
 

@@ -6,12 +6,12 @@ from collections.abc import Callable
 from plumtree_quic import structs
 from plumtree_quic.api.message import Message
 from plumtree_quic.ids import NodeId
+from plumtree_quic.maps.copy import MapCopy
+from plumtree_quic.maps.protocol.refusals import Rejection
+from plumtree_quic.maps.protocol.state import hash_of
+from plumtree_quic.maps.protocol.tables import EntryTable
 from plumtree_quic.messages.keys import PUBLIC
 from plumtree_quic.messages.maps import UNKNOWN, MapEntry, MapItems, MapPage
-from plumtree_quic.node.maps.copy import MapCopy
-from plumtree_quic.proto.maps.refusals import Rejection
-from plumtree_quic.proto.maps.state import hash_of
-from plumtree_quic.proto.maps.tables import EntryTable
 from plumtree_quic.security.private.release import release_refusal
 from plumtree_quic.wire.maps import change_headers
 
