@@ -23,7 +23,7 @@ from random import Random
 from typing import NamedTuple
 from unittest import mock
 
-from plumtree_quic.node.groups import group
+from plumtree_quic.queues.replica import group
 from plumtree_quic.testing import cluster, run_in_virtual_time
 
 MAX_PROFILED_REPLICAS = 4

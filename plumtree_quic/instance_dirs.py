@@ -6,7 +6,7 @@ import shlex
 from pathlib import Path
 
 MARKER_FILE = "outbox"
-"""Present while an instance may have work; see node/siblings.py."""
+"""Present while an instance may have work; see queues/adoption/siblings.py."""
 STORE_FILE = "messages.db"
 """Name of the SQLite file in the state directory."""
 # The subdirectories that `StateDir.acquire` creates.

@@ -17,7 +17,8 @@ LOCAL_PATH = re.compile(r"(?<![\w.>-])(/(home|root|Users|work|tmp/venv)/\w|[A-Z]
 LOCAL_PATH_HINTS = (*(f"/{name}/" for name in ("home", "root", "Users", "work", "venv")), ":\\\\")
 PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----\s*[A-Za-z0-9+/=]{16}")
 ABOVE_API = re.compile(
-    r"plumtree_quic(\.| import .*\b)(node|maps|pubsub|rpc|runtime|client|driver|Node|\w*Client)\b"
+    r"plumtree_quic(\.| import .*\b)"
+    r"(node|queues|maps|pubsub|rpc|runtime|client|driver|Node|\w*Client)\b"
 )
 MAX_POSITIONAL_ARGUMENTS = 7
 # These take any number of values, which have no names.
@@ -71,11 +72,12 @@ def test_architecture_page_lists_every_package_and_only_existing_files():
 
 
 def test_map_of_the_keepers_invariants_names_existing_functions():
-    text = (PACKAGE / "node/keepers/__init__.py").read_text()
+    text = (PACKAGE / "queues/job_store/__init__.py").read_text()
     rows = re.findall(r"^  \w.* (proto/)?(\w+\.py) +(\w+)$", text, re.MULTILINE)
     assert len(rows) == len(re.findall(r"^  \w", text, re.MULTILINE)) > 0
     for is_proto, file, function in rows:
-        path = PACKAGE / ("proto" if is_proto else "node") / "keepers" / file
+        folder = "protocol/job_store" if is_proto else "job_store"
+        path = PACKAGE / "queues" / ("publisher" if file == "confirmations.py" else folder) / file
         assert f"def {function}(" in path.read_text(), (file, function)
 
 

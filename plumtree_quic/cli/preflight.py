@@ -65,7 +65,11 @@ from plumtree_quic.net.engine.selftest import self_test
 from plumtree_quic.net.routes import find_send_error
 from plumtree_quic.net.udp import SOCKET_BUFFER_BYTES, open_socket, reaches_socket
 from plumtree_quic.node import Node
-from plumtree_quic.node.keepers.declarations import check_own_disk, check_stored, parse_declaration
+from plumtree_quic.queues.job_store.declarations import (
+    check_own_disk,
+    check_stored,
+    parse_declaration,
+)
 from plumtree_quic.runtime.expiry import ca_expiries, crl_expiries
 from plumtree_quic.runtime.instance import bind_first_free, is_address_in_use
 from plumtree_quic.runtime.state_dir import ClusterId, missing_parents, read_epoch

@@ -43,8 +43,8 @@ from plumtree_quic.runtime.state import NodeState
 from plumtree_quic.security.policy import Policy
 
 if TYPE_CHECKING:
-    from plumtree_quic.node.keepers.outbox_limit import OutboxLimit
-    from plumtree_quic.node.keepers.outbox_wait import OutboxWait
+    from plumtree_quic.queues.job_store.outbox_limit import OutboxLimit
+    from plumtree_quic.queues.job_store.outbox_wait import OutboxWait
     from plumtree_quic.runtime.tracing import Spans
 
 _T = TypeVar("_T")

@@ -23,8 +23,8 @@ from plumtree_quic.observe.measures import Measures
 if TYPE_CHECKING:
     from plumtree_quic.driver.driver import Driver
     from plumtree_quic.messages.groups import Process
-    from plumtree_quic.node.keepers.confirmations import Confirmations
     from plumtree_quic.observe.scrapes import Scrapes
+    from plumtree_quic.queues.publisher.confirmations import Confirmations
     from plumtree_quic.runtime.instance import InstanceSlot
     from plumtree_quic.runtime.supervisor import SupervisedTask
     from plumtree_quic.store.contract import MessageStore
@@ -48,7 +48,7 @@ Phase = Literal["new", "starting", "running", "draining", "closed"]
 
 
 class AcceptanceWaiter(Protocol):
-    """What a `Receipt` needs from the keeper. See node/keepers/acceptance.py."""
+    """What a `Receipt` needs from the keeper. See queues/publisher/acceptance.py."""
 
     async def wait(
         self,

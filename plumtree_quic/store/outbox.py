@@ -1,6 +1,7 @@
 """The interface to a store's outbox, which holds bundles until durable groups have finished them.
 
-The store applies no limits or expiry to its outbox. node/keepers/outbox.py decides what is in it.
+The store applies no limits or expiry to its outbox. queues/job_store/outbox.py decides what is in
+it.
 """
 
 from collections.abc import Callable, Mapping, Sequence

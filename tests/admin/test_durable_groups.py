@@ -17,7 +17,7 @@ from plumtree_quic.cli.status import show_status, stdout_console
 from plumtree_quic.cli.status_totals import summarize, summary_lines
 from plumtree_quic.config import StorageConfig
 from plumtree_quic.messages.delays import DUE_HEADER
-from plumtree_quic.proto.groups.sets import SeqSets
+from plumtree_quic.queues.protocol.replica.sets import SeqSets
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.private import virtual

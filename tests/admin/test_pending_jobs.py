@@ -24,7 +24,7 @@ from plumtree_quic.admin import failed_jobs, permissions
 from plumtree_quic.admin.control_client import send_request, socket_path
 from plumtree_quic.cli import main
 from plumtree_quic.messages.delays import DUE_HEADER
-from plumtree_quic.node.keepers import jobs
+from plumtree_quic.queues.job_store import jobs
 from tests.rigs.failed_jobs import broken_replica, declaring, fail_jobs
 from tests.rigs.other_user import GROUP
 from tests.rigs.private import policy_text

@@ -22,8 +22,8 @@ from plumtree_quic.admin import client_sessions, permissions
 from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.client.transport import connection
 from plumtree_quic.messages.delays import DUE_HEADER
-from plumtree_quic.node.enqueuer import Enqueuer
 from plumtree_quic.pubsub.receipt import Receipt
+from plumtree_quic.queues.enqueuer import Enqueuer
 from tests.rigs import nodes
 from tests.rigs.clients import output_of, serving
 from tests.rigs.failed_jobs import declaring
@@ -37,7 +37,7 @@ LOCAL = Queue("orders", str, publishers="a", workers="w", keepers=None, group="g
 @pytest.fixture(autouse=True)
 def _independent_of_real_time(monkeypatch):
     """Calls wait for keepers as on a new node, and clients wait for their node's own timeout."""
-    monkeypatch.setattr("plumtree_quic.node.enqueuer.MEMBER_LIST_TIMEOUT_S", math.inf)
+    monkeypatch.setattr("plumtree_quic.queues.enqueuer.MEMBER_LIST_TIMEOUT_S", math.inf)
     monkeypatch.setattr(connection, "_TIMEOUT_GRACE_S", WAIT_S)
 
 

@@ -10,8 +10,8 @@ import pytest
 from plumtree_quic import AsyncClient, Client, LinkError, NotCovered, TimedOut
 from plumtree_quic.admin import client_quota, client_sessions
 from plumtree_quic.client.protocol.frames import FrameReader, client_socket_path, pack
-from plumtree_quic.proto.keepers import pace
 from plumtree_quic.pubsub.backpressure import SubscriberBackpressure
+from plumtree_quic.queues.protocol.job_store import pace
 from tests.rigs import inside, nodes
 from tests.rigs.bursts import job, keeper_of, outbox_jobs, small_config
 from tests.rigs.clients import read, serving

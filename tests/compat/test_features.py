@@ -15,8 +15,8 @@ from plumtree_quic.messages.builtin_names import NOTICE_HANDLER
 from plumtree_quic.messages.direct import Direct, DirectKind
 from plumtree_quic.node.application import ApplicationStatus
 from plumtree_quic.proto.effects import Shed
-from plumtree_quic.proto.groups import horizon, page_size
-from plumtree_quic.proto.groups.peer import Peer
+from plumtree_quic.queues.protocol.replica import horizon, page_size
+from plumtree_quic.queues.protocol.replica.peer import Peer
 from plumtree_quic.wire.groups import pack_report
 from tests.compat.conftest import HERE
 from tests.compat.group_member import TOPICS

@@ -14,7 +14,7 @@ import yaml
 from fastapi import HTTPException
 
 from plumtree_quic import MemoryStore, Node
-from plumtree_quic.node.enqueuer import PAUSE_S
+from plumtree_quic.queues.enqueuer import PAUSE_S
 from plumtree_quic.testing import cluster
 from tests.rigs.marks import needs_prometheus
 from tests.rigs.pages import ROOT, Block, PageRunner, blocks

@@ -41,7 +41,7 @@ def test_every_event_is_documented():
 @pytest.mark.slow
 def test_documented_fields_are_those_in_the_source():
     in_source = set(attrs.fields_dict(audit._Outage))
-    for folder in ("net", "driver", "node", "maps", "pubsub", "rpc", "runtime"):
+    for folder in ("net", "driver", "node", "queues", "maps", "pubsub", "rpc", "runtime"):
         for path in (PACKAGE / folder).rglob("*.py"):
             for function in ast.walk(ast.parse(path.read_text())):
                 if not isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):

@@ -26,7 +26,7 @@ def is_driver(node):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("package", ["node", "maps", "pubsub", "rpc", "runtime", "admin"])
+@pytest.mark.parametrize("package", ["node", "queues", "maps", "pubsub", "rpc", "runtime", "admin"])
 def test_package_uses_no_internals_of_the_driver(package):
     uses = {path: internals_in(path.read_text()) for path in (PACKAGE / package).rglob("*.py")}
     assert uses

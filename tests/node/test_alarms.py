@@ -11,8 +11,8 @@ from plumtree_quic.admin.metrics import render
 from plumtree_quic.cli.status import show_status, stdout_console
 from plumtree_quic.messages.broadcast import Chunk, Digest, DigestEntry, Gossip, Graft, Repair
 from plumtree_quic.messages.direct import Direct
-from plumtree_quic.node.groups.group import Group
 from plumtree_quic.proto.effects import Missed
+from plumtree_quic.queues.replica.group import Group
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.clients import serving

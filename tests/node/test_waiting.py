@@ -13,11 +13,11 @@ import pytest
 
 from plumtree_quic import MemoryStore, PlumtreeConfig
 from plumtree_quic.driver.driver import Driver
-from plumtree_quic.node.groups.parcels import Parcels
-from plumtree_quic.proto.groups import witnesses
-from plumtree_quic.proto.keepers.kept_group import MAX_REFUSED_PAUSE_S
+from plumtree_quic.queues.protocol.job_store.kept_group import MAX_REFUSED_PAUSE_S
+from plumtree_quic.queues.protocol.replica import witnesses
+from plumtree_quic.queues.replica.parcels import Parcels
 from plumtree_quic.testing import cluster
-from tests.node.keepers.test_keepers import private  # noqa: F401
+from tests.queues.job_store.test_keepers import private  # noqa: F401
 from tests.rigs import inside
 from tests.rigs.durable import Shop
 from tests.rigs.private import drop_keys, virtual

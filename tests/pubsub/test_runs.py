@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from plumtree_quic import Message, PlumtreeConfig
-from plumtree_quic.node.groups.feed import Feed
 from plumtree_quic.pubsub.fifo import HoldBackQueue
+from plumtree_quic.queues.replica.feed import Feed
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.durable import stream_of

@@ -11,7 +11,7 @@ from unittest import mock
 from plumtree_quic import MemoryStore, PlumtreeConfig, StorageConfig
 from plumtree_quic.instance_dirs import STORE_FILE
 from plumtree_quic.node import lifecycle
-from plumtree_quic.node.keepers import adoption
+from plumtree_quic.queues.adoption import adoption
 from plumtree_quic.runtime.instance import InstanceSlot
 from plumtree_quic.runtime.state_dir import StateDir
 from plumtree_quic.store.contract import Committed

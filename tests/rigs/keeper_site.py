@@ -15,7 +15,7 @@ from pathlib import Path
 
 from plumtree_quic import GiveUp, Node
 from plumtree_quic.admin.control_client import send_request, socket_path
-from plumtree_quic.node.keepers import comparisons
+from plumtree_quic.queues.job_store import comparisons
 from tests.rigs.private import policy_text
 from tests.rigs.site import Site
 from tests.rigs.waiting import WAIT_S, until

@@ -2,7 +2,7 @@
 
 from plumtree_quic import MessageId
 from plumtree_quic.ids import member_key
-from plumtree_quic.node.keepers.saved_ledgers import SavedLedgers
+from plumtree_quic.queues.job_store.saved_ledgers import SavedLedgers
 
 
 def unfinished_jobs(store):

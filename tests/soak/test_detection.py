@@ -14,27 +14,27 @@ from plumtree_quic.maps.checks import EntryChecks
 from plumtree_quic.maps.copy import MapCopy
 from plumtree_quic.messages.copies import Verdict
 from plumtree_quic.messages.maps import Attribution
-from plumtree_quic.node.groups import group, parcels
-from plumtree_quic.node.keepers import adoption
-from plumtree_quic.node.keepers.comparisons import Comparisons
-from plumtree_quic.node.keepers.copies import Copies
-from plumtree_quic.node.keepers.departure import Departure
-from plumtree_quic.node.keepers.keeper import Keeper
-from plumtree_quic.node.keepers.outbox import Outbox
 from plumtree_quic.observe.losses import LossWatch
-from plumtree_quic.proto.groups import horizon, replica
-from plumtree_quic.proto.groups.backlog import Backlog, Parcel
-from plumtree_quic.proto.groups.horizon import Horizon
-from plumtree_quic.proto.groups.peer import Peer
-from plumtree_quic.proto.groups.retries import Retries
-from plumtree_quic.proto.groups.sleepers import Sleepers
-from plumtree_quic.proto.keepers.declared import DeclaredGroup
-from plumtree_quic.proto.keepers.kept_group import KeptGroup
-from plumtree_quic.proto.keepers.ledger import Ledger
 from plumtree_quic.pubsub.encryption import Decrypter
 from plumtree_quic.pubsub.fifo import HoldBackQueue
 from plumtree_quic.pubsub.handover import Handover
 from plumtree_quic.pubsub.readers import Refetched
+from plumtree_quic.queues.adoption import adoption
+from plumtree_quic.queues.job_store.comparisons import Comparisons
+from plumtree_quic.queues.job_store.copies import Copies
+from plumtree_quic.queues.job_store.departure import Departure
+from plumtree_quic.queues.job_store.keeper import Keeper
+from plumtree_quic.queues.job_store.outbox import Outbox
+from plumtree_quic.queues.protocol.job_store.declared import DeclaredGroup
+from plumtree_quic.queues.protocol.job_store.kept_group import KeptGroup
+from plumtree_quic.queues.protocol.job_store.ledger import Ledger
+from plumtree_quic.queues.protocol.replica import horizon, replica
+from plumtree_quic.queues.protocol.replica.backlog import Backlog, Parcel
+from plumtree_quic.queues.protocol.replica.horizon import Horizon
+from plumtree_quic.queues.protocol.replica.peer import Peer
+from plumtree_quic.queues.protocol.replica.retries import Retries
+from plumtree_quic.queues.protocol.replica.sleepers import Sleepers
+from plumtree_quic.queues.replica import group, parcels
 from plumtree_quic.security.private import key_wrap, release
 from plumtree_quic.security.private.keyring import Keyring, TopicKey
 from plumtree_quic.store.memory import MemoryStore

@@ -88,7 +88,7 @@ def test_state_directory_is_read_and_written_in_a_thread(observe):
     steps = observe("map", "group", **settings)
     assert steps >= {"open lock", "import sqlite3", "open epoch.new", "fsync"}
     steps = observe("map", "group", **settings)
-    assert steps >= {"open epoch", "open flags.map", "import plumtree_quic.node.keepers.keeper"}
+    assert steps >= {"open epoch", "open flags.map", "import plumtree_quic.queues.job_store.keeper"}
 
 
 async def test_nodes_that_start_together_run_one_self_test(pki, monkeypatch):

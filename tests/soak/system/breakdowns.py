@@ -7,7 +7,7 @@ violation (delays.py), and no rule needs an exemption.
 
 import asyncio
 
-from plumtree_quic.proto.groups.probation import MAX_FAILURES
+from plumtree_quic.queues.protocol.replica.probation import MAX_FAILURES
 from tests.soak.system import events
 from tests.soak.system.history import GROUP, SPREAD_S
 

@@ -12,7 +12,7 @@ from math import inf
 
 import attrs
 
-from plumtree_quic.node.keepers.intake import FULL
+from plumtree_quic.queues.job_store.intake import FULL
 from tests.soak.system import events, keepers
 from tests.soak.system.history import ALWAYS, GROUP, SPREAD_S, WITNESS, Event
 from tests.soak.system.plan import ARCHIVE, COPIES, INSTANCES, KEEPERS, LARGE_BYTES

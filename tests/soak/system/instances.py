@@ -10,7 +10,7 @@ import attrs
 
 from plumtree_quic.config import StorageConfig
 from plumtree_quic.node import lifecycle
-from plumtree_quic.node.keepers import adoption
+from plumtree_quic.queues.adoption import adoption
 from plumtree_quic.runtime.instance import InstanceSlot
 from plumtree_quic.runtime.state_dir import StateDir
 from tests.soak.system.history import Event

@@ -32,9 +32,9 @@ from plumtree_quic import (
 )
 from plumtree_quic.driver.clocks import wall_ms
 from plumtree_quic.messages.delays import DUE_HEADER
-from plumtree_quic.proto.groups.replica import Replica
-from plumtree_quic.proto.groups.schedule import Schedule
-from plumtree_quic.proto.keepers.kept_group import DROPPED
+from plumtree_quic.queues.protocol.job_store.kept_group import DROPPED
+from plumtree_quic.queues.protocol.replica.replica import Replica
+from plumtree_quic.queues.protocol.replica.schedule import Schedule
 from plumtree_quic.rpc.routing import Router
 from tests.rigs import inside
 from tests.soak.system import copies

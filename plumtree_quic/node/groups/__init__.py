@@ -1,1 +1,0 @@
-"""Connects queue groups (proto/groups/) to a node's subscriptions, RPC and member list."""

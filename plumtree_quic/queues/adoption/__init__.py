@@ -1,0 +1,1 @@
+"""Takes over the jobs of an instance that has stopped."""

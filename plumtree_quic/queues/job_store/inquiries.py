@@ -1,0 +1,220 @@
+"""Asks a group's other keepers whether they have the messages that this one is about to report.
+
+A publisher also asks which of its failed and long-pending jobs the keepers have on disk. It leaves
+those to them, as it does after `kept_by`.
+
+Any member could claim to have them, so only two kinds are believed, and answered: the keepers that
+the group names, and for its own messages, the publisher's identity.
+"""
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import islice
+
+import attrs
+
+from plumtree_quic.concurrency.tasks import spawn
+from plumtree_quic.driver.driver import Driver
+from plumtree_quic.driver.streams import Streams
+from plumtree_quic.errors import PlumtreeError, WireError
+from plumtree_quic.ids import NodeId
+from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.builtin_names import INQUIRY_HANDLER
+from plumtree_quic.messages.groups import Process
+from plumtree_quic.messages.keepers import (
+    MAX_QUESTIONS,
+    Inquiry,
+    Progress,
+    Question,
+)
+from plumtree_quic.messages.keys import KeyRef
+from plumtree_quic.messages.signed import Range
+from plumtree_quic.queues.job_store.archive import Archive
+from plumtree_quic.queues.protocol.job_store.directory import Directory
+from plumtree_quic.queues.protocol.job_store.kept_group import (
+    CALL_TIMEOUT_S,
+    SWEEP_INTERVAL_S,
+    KeptGroup,
+)
+from plumtree_quic.queues.protocol.job_store.ledger import Ledger
+from plumtree_quic.queues.protocol.job_store.other_keepers import answer_inquiry
+from plumtree_quic.queues.protocol.replica.sets import SeqSets
+from plumtree_quic.rpc.requests import OutgoingRequest, Requests
+from plumtree_quic.wire.keepers import pack_claim, pack_inquiry, read_claim, read_inquiry
+
+# Each sweep then sees a claim that is newer than the previous sweep.
+INTERVAL_S = SWEEP_INTERVAL_S / 2
+# A stopping keeper asks more often, because its last messages may still be on their way.
+STOPPING_INTERVAL_S = 0.05
+# For jobs that a publisher lists as failed, in case a keeper that was away has them too.
+FAILED_INTERVAL_S = 60.0
+
+
+@attrs.define(eq=False, repr=False)
+class Inquiries:
+    """Both sides of the exchange. Call `tick` every second. See `Copies` for `confirmable`."""
+
+    _driver: Driver
+    _streams: Streams
+    _requests: Requests
+    _directory: Directory
+    _archive: Archive
+    _confirmable: Callable[[Ledger, Process], Intervals]
+    _tasks: dict[tuple[KeptGroup, NodeId], asyncio.Task[None]] = attrs.field(factory=dict)
+    # While this node stops, the keepers whose last call has failed.
+    _failed: set[tuple[KeptGroup, NodeId]] = attrs.field(factory=set)
+
+    def _is_trusted(self, ledger: Ledger, member: NodeId, stream: Process) -> bool:
+        origin = self._archive.origin_of(stream)
+        return ledger.names(member) or (origin is not None and origin.identity == member.identity)
+
+    # --- asking -----------------------------------------------------------------------------------
+
+    def tick(self, now: float) -> None:
+        """Ask about the messages that nobody here has, or that the keepers should have."""
+        for group in self._directory.groups:
+            for keeper in self._keepers(group.ledger, group.uncovered_streams):
+                if now >= group.others.asked_at(keeper) + INTERVAL_S:
+                    self._start(group, keeper)
+            if group.ledger.expects_keepers and group.ledger.has_had_jobs:
+                self._ask_named(group, now)
+
+    def _ask_named(self, group: KeptGroup, now: float) -> None:
+        ledger = group.ledger
+        is_awaited = now < group.pace.waited_at + INTERVAL_S
+        is_due = ledger.unsettled or (
+            ledger.has_keeper_with_publishers and (group.has_old_unconfirmed or is_awaited)
+        )
+        if not is_due and ledger.failed and now >= group.failed_asked_at + FAILED_INTERVAL_S:
+            is_due = True
+            group.failed_asked_at = now
+        streams = [*ledger.pending, *ledger.unsettled, *ledger.failed] if is_due else []
+        for keeper in filter(ledger.names, self._keepers(ledger, streams)):
+            if now >= group.others.asked_at(keeper) + INTERVAL_S:
+                self._start(group, keeper)
+
+    def ask_before_stopping(self, group: KeptGroup, now: float) -> bool:
+        """Ask about all pending and unsettled jobs. Return whether a keeper may yet claim them."""
+        ledger = group.ledger
+        keepers = self._keepers(ledger, [*ledger.pending, *ledger.unsettled])
+        keepers = [each for each in keepers if (group, each) not in self._failed]
+        for keeper in keepers:
+            if now >= group.others.asked_at(keeper) + STOPPING_INTERVAL_S:
+                self._start(group, keeper, is_stopping=True)
+        return bool(keepers)
+
+    def _keepers(self, ledger: Ledger, streams: Iterable[Process]) -> list[NodeId]:
+        """Return the other live members that may retain these streams."""
+        if not (origins := {origin for origin, _ in streams}):
+            return []
+        live = {each.key: each.record for each in self._driver.members if each.is_live}
+        # A publisher can return with its store under another instance name.
+        departed = filter(None, map(self._streams.origin_id, origins - live.keys()))
+        identities = {each.identity for each in departed}
+        return [
+            member
+            for key, record in live.items()
+            if (member := record.node_id) != self._driver.node_id
+            and (key in origins or member.identity in identities or ledger.names(member))
+        ]
+
+    def _start(self, group: KeptGroup, keeper: NodeId, *, is_stopping: bool = False) -> None:
+        key = (group, keeper)
+        if key not in self._tasks:
+            task = self._tasks[key] = spawn(self._ask(group, keeper), name="keeper")
+            task.add_done_callback(partial(self._on_done, key, is_stopping))
+
+    def _on_done(
+        self, key: tuple[KeptGroup, NodeId], is_stopping: bool, task: asyncio.Task[None]
+    ) -> None:
+        del self._tasks[key]
+        try:
+            task.result()
+        except PlumtreeError, asyncio.CancelledError:
+            if is_stopping:
+                self._failed.add(key)
+
+    async def _ask(self, group: KeptGroup, keeper: NodeId) -> None:
+        ledger = group.ledger
+        has_publishers = ledger.declared is not None and ledger.declared.has_publishers
+        may_finish = not has_publishers or self._streams.has_local_identity(keeper)
+        asked_at = time.monotonic()
+        held: SeqSets[Process] = SeqSets()
+        spans: SeqSets[Process] = SeqSets()
+        for sets in (ledger.pending, ledger.unsettled, ledger.failed):
+            spans.merge((stream, [(each.lowest, each.highest)]) for stream, each in sets.items())
+        questions = deque(
+            Question(stream, each.lowest, each.highest)
+            for stream, each in spans.items()
+            if self._is_trusted(ledger, keeper, stream)
+        )
+        while questions:
+            page = tuple(islice(questions, MAX_QUESTIONS))
+            inquiry = Inquiry(ledger.handler, ledger.identity, ledger.shape.replicas, page)
+            request = OutgoingRequest(INQUIRY_HANDLER, pack_inquiry(inquiry), b"", CALL_TIMEOUT_S)
+            claim = read_claim(await self._requests.request(keeper, request))
+            progress = {each.stream: each for each in claim}
+            for stream, first, last in page:
+                questions.popleft()
+                if (each := progress.get(stream)) is None:
+                    continue
+                if each.first != first or each.last > last:
+                    raise WireError("a claim exceeds its question")
+                held.add(stream, each.held)
+                if may_finish:
+                    ledger.on_progress(each)
+                if ledger.host.is_own(stream) and self._declares(keeper, ledger):
+                    ledger.confirm(stream, _kept_of(each))
+                if each.last < last and (each.held or each.done or each.kept):
+                    questions.append(Question(stream, each.last + 1, last))
+        group.others.on_claim(keeper, held, asked_at)
+
+    def _declares(self, keeper: NodeId, ledger: Ledger) -> bool:
+        keepers = self._directory.keepers_with_publishers.get(ledger.name, ())
+        return keeper in keepers and ledger.names(keeper) and ledger.declared is None
+
+    def close(self) -> None:
+        """Cancel the calls."""
+        for task in self._tasks.values():
+            task.cancel()
+
+    # --- answering --------------------------------------------------------------------------------
+
+    def answer(self, caller: NodeId, payload: bytes, *, is_retaining: bool) -> bytes | None:
+        """Return a claim, or None while the ledger is being loaded.
+
+        `is_retaining` is false if this node is stopping, and its messages will not outlive it.
+        """
+        inquiry = read_inquiry(payload)
+        ledgers = (each.ledger for each in self._directory.groups)
+        ledger = next((each for each in ledgers if each.is_asked_by(inquiry)), None)
+        if ledger is None:
+            return pack_claim(())
+        if not ledger.is_loaded:
+            return None
+        allowed = (
+            each for each in inquiry.questions if self._is_trusted(ledger, caller, each.stream)
+        )
+        inquiry = attrs.evolve(inquiry, questions=tuple(allowed))
+        offerable = partial(self._offerable, ledger) if is_retaining else lambda _: Intervals()
+        confirmable = partial(self._confirmable, ledger)
+        return pack_claim(tuple(answer_inquiry(ledger, inquiry, offerable, confirmable)))
+
+    def _offerable(self, ledger: Ledger, stream: Process) -> Intervals:
+        def lacks_key(ref: KeyRef, topic: str) -> bool:
+            return bool(ledger.topics.find(topic)) and self._driver.keyring.get(ref) is None
+
+        local_id = self._driver.node_id
+        origin = self._archive.origin_of(stream)
+        is_own = origin is not None and origin.identity == local_id.identity
+        if is_own or self._driver.policy.may_relay(local_id):
+            return self._archive.deliverable(stream, lacks_key)
+        return Intervals()
+
+
+def _kept_of(claim: Progress) -> tuple[Range, ...]:
+    """A keeper of 0.9.0 does not say what it has, but lists the failures that it knows of."""
+    return claim.dropped if claim.kept is None else claim.kept

@@ -1,0 +1,1 @@
+"""The rules of replicas and job stores, without I/O."""

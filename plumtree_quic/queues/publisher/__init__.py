@@ -1,0 +1,1 @@
+"""The publisher's waits: `Receipt.accepted_by` and `Receipt.kept_by`."""
