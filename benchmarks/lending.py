@@ -106,7 +106,7 @@ async def run(case: Case) -> dict[str, float]:
             while not case.rate and finished_count < case.job_count:
                 await asyncio.sleep(0.01)
         profile.disable()
-        stats = [replica.stats() for each in workers for replica in each._lifecycle.groups]
+        stats = [replica.stats() for each in workers for replica in each._runtime.queues]
         for node in (publisher, *workers):
             net.crash(node)
     totals = {

@@ -41,7 +41,7 @@ def report(node):
         signed_at=time.time_ns() // 1_000_000 + 1,
     )
     stored = StoredBundle(0, bundle, 2, origin)
-    driver = node._lifecycle.parts.driver
+    driver = node._runtime.parts.driver
     endpoint = driver.endpoint.counters
     tree = driver.core.broadcasts.counters
 
@@ -53,12 +53,12 @@ def report(node):
         if tree.tree_duplicates + tree.tree_repairs_late > duplicates:
             raise AssertionError
         driver.measures.loop_lag.observe(0.001)
-        node._lifecycle.parts.delivery._record_latency(stored, bundle.count, time.monotonic())
+        node._runtime.parts.delivery._record_latency(stored, bundle.count, time.monotonic())
 
     for label, work in (
         ("a delivered bundle", record_bundle),
         ("a broadcast", lambda: driver.measures.message_size.observe(100)),
-        ("the sample for health(), once per second", node._lifecycle.parts.status.sample),
+        ("the sample for health(), once per second", node._runtime.parts.status.sample),
         ("a scrape", lambda: render(node)),
     ):
         print(f"{label}: {best_us(work, ROUNDS):,.1f} µs")

@@ -35,7 +35,7 @@ from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.broadcast import Gossip
 from plumtree_quic.messages.membership import Records
 from plumtree_quic.messages.signed import Bundle, MemberState
-from plumtree_quic.node.node import lifecycle_of
+from plumtree_quic.node.node import runtime_of
 from plumtree_quic.proto.overlay.neighbors import Overlay
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.signatures import Signer
@@ -124,7 +124,7 @@ def _reachable_from(joiner: NodeId, members: list[QuicConfig]) -> list[QuicConfi
 
 
 def _driver(node: Node) -> Driver:
-    return lifecycle_of(node).state.driver()
+    return runtime_of(node).state.driver()
 
 
 def _restrict_links(node: Node, joiner: NodeId, hub: NodeId) -> None:

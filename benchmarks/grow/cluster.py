@@ -17,7 +17,7 @@ from plumtree_quic import Delegate, Message, Node, NodeId, PlumtreeConfig, QuicC
 from plumtree_quic.driver.driver import Driver, make_driver
 from plumtree_quic.net.udp import UdpSocket
 from plumtree_quic.node import lifecycle
-from plumtree_quic.node.node import lifecycle_of
+from plumtree_quic.node.node import runtime_of
 from plumtree_quic.runtime import instance
 from plumtree_quic.security.certs import DevCa
 
@@ -127,7 +127,7 @@ class Member:
         """Stop the node, without a leave announcement or a CONNECTION_CLOSE reaching anyone."""
         self._context[Socket.current].cut()
         self._context.run(LogCounter.is_muted.set, True)
-        self._context.run(lifecycle_of(self.node).abort)
+        self._context.run(runtime_of(self.node).abort)
 
 
 class LogCounter(logging.Handler):

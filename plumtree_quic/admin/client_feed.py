@@ -18,7 +18,7 @@ from plumtree_quic.client.protocol.subscription_queue import MESSAGE_OVERHEAD_BY
 from plumtree_quic.errors import ConfigError, LocalProtocolError, PlumtreeError
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.node import Message, Node
-from plumtree_quic.node.node import lifecycle_of
+from plumtree_quic.node.node import runtime_of
 from plumtree_quic.pubsub.subscription import (
     AnySubscription,
     GapReached,
@@ -247,7 +247,7 @@ class Forwarder:
             self._reports_backlog = False
             backlog = buffered_messages(self._subscription)
             losses = {"messages_abandoned": sum(not self._is_echo(each) for each in backlog)}
-            lifecycle_of(self._node).subscribers.failures.add_losses(losses)
+            runtime_of(self._node).subscribers.failures.add_losses(losses)
 
     def _encode(self, item: Message | Gap | None) -> bytes:
         """Encode an item, or None for a gap. Returns b"" for a suppressed echo."""
@@ -284,7 +284,7 @@ class Forwarder:
         seq = message.seq
         if message.origin != self._node.id or not self._pending_echoes.covers(seq, seq):
             return False
-        driver = lifecycle_of(self._node).state.started_driver
+        driver = runtime_of(self._node).state.started_driver
         # Sequence numbers restart in each epoch, so the epoch must match too.
         return driver is not None and driver.epoch == message.epoch
 

@@ -11,12 +11,12 @@ from plumtree_quic.errors import ConfigError, WireError, quote
 from plumtree_quic.maps.copy import MapCopy
 from plumtree_quic.messages.maps import MapItems
 from plumtree_quic.node import Node
-from plumtree_quic.node.node import lifecycle_of
+from plumtree_quic.node.node import runtime_of
 from plumtree_quic.wire.maps import pack_items, read_items
 
 
 def _copy_of(node: Node, fields: dict[str, Any]) -> MapCopy:
-    if (sync := lifecycle_of(node).maps.by_name.get(fields["name"])) is None:
+    if (sync := runtime_of(node).maps.by_name.get(fields["name"])) is None:
         raise ConfigError(
             f"the node has not opened map {quote(fields['name'])}: start it with --map, or call "
             "its shared_map()"

@@ -29,7 +29,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node import Node
 from plumtree_quic.node.application import ApplicationStatus
-from plumtree_quic.node.node import lifecycle_of
+from plumtree_quic.node.node import runtime_of
 from plumtree_quic.observe.health import expires_soon
 from plumtree_quic.observe.losses import LOSSES
 from plumtree_quic.runtime.supervisor import SupervisedTask
@@ -99,7 +99,7 @@ class HistoryRecorder:
 
     async def _record_samples(self) -> None:
         with contextlib.suppress(PlumtreeError):  # the node has stopped
-            listeners = lifecycle_of(self._node).running().delivery.topic_listeners
+            listeners = runtime_of(self._node).running().delivery.topic_listeners
             listeners.append(self.application.count_topics)
             try:
                 while True:
@@ -186,7 +186,7 @@ def view(node: Node, recorder: HistoryRecorder) -> dict[str, Any]:
     # A replaced member needs no attention, and would otherwise be shown as failed for an hour.
     members = [member for member in members if member.node_id not in replaced]
     shown_members = _members_to_show(members, links, local_member)
-    silent_seeds = lifecycle_of(node).running().joiner.silent_seeds()
+    silent_seeds = runtime_of(node).running().joiner.silent_seeds()
     expires_at = stats["certificate_not_after"]
     lifetime_s = expires_at - stats["certificate_not_before"]
     latencies = recorder.latencies()

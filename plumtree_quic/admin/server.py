@@ -19,7 +19,7 @@ from plumtree_quic.config.addresses import parse_address
 from plumtree_quic.config.arguments import check_isinstance
 from plumtree_quic.errors import ConfigError, PlumtreeError
 from plumtree_quic.node import Node
-from plumtree_quic.node.node import lifecycle_of
+from plumtree_quic.node.node import runtime_of
 from plumtree_quic.runtime.supervisor import SupervisedTask
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ class AdminServer:
                 self.http += _http_servers(node, settings, setting_name)
         self.leave_asked = self.control.leave_asked if self.control else asyncio.Event()
         if not isinstance(self, AutomaticServer):
-            lifecycle_of(node).admin.has_own_server = True
+            runtime_of(node).admin.has_own_server = True
 
     async def __aenter__(self) -> Self:
         return self
@@ -97,7 +97,7 @@ class AdminServer:
             ConfigError: another node is using the state directory, or a setting is unusable.
             LinkError: an HTTP address cannot be bound.
         """
-        service = lifecycle_of(self._node).admin
+        service = runtime_of(self._node).admin
         if service.automatic is not self:
             await service.close_automatic()
         self._is_open = True

@@ -10,8 +10,8 @@ from plumtree_quic.admin.permissions import AccessControl
 from plumtree_quic.admin.socket_file import SocketFile
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.node import Node
-from plumtree_quic.node.node import lifecycle_of
-from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.node.node import runtime_of
+from plumtree_quic.observe.callback_health import HealthIssue
 from plumtree_quic.runtime.state_dir_permissions import warn_if_writable
 from plumtree_quic.runtime.supervisor import SupervisedTask
 
@@ -64,7 +64,7 @@ class SocketDirectory:
         if self._watcher is not None:
             async with self._restoring:  # a half-started server could not be closed
                 self._watcher.cancel()
-            lifecycle_of(self._node).admin.socket_issues = ()
+            runtime_of(self._node).admin.socket_issues = ()
         for file in self._files:
             file.remove()
 
@@ -74,7 +74,7 @@ class SocketDirectory:
 
     async def _create_missing(self) -> bool:
         """Create the files that are missing, and return whether any were. Raises ConfigError."""
-        slot = lifecycle_of(self._node).state.slot
+        slot = runtime_of(self._node).state.slot
         missing = [file for file in self._files if not file.is_ours()]
         if not missing and not slot.has_lost_lock():
             return False
@@ -99,18 +99,18 @@ class SocketDirectory:
     async def _watch(self) -> None:
         while True:
             await asyncio.sleep(_CHECK_INTERVAL_S)
-            state = lifecycle_of(self._node).state  # a restart replaces it
+            state = runtime_of(self._node).state  # a restart replaces it
             if state.is_live() and not state.is_stopping:
                 async with self._restoring:
                     await self._restore()
 
     async def _restore(self) -> None:
-        admin = lifecycle_of(self._node).admin
+        admin = runtime_of(self._node).admin
         extra = {"event": "admin.unavailable"}
         try:
             was_restored = await self._create_missing()
         except (ConfigError, OSError) as error:
-            issue = CallbackIssue("the node", problem=f"cannot restore its sockets: {error}")
+            issue = HealthIssue("the node", problem=f"cannot restore its sockets: {error}")
             if issue not in admin.socket_issues:
                 message = "local clients and commands cannot reach this node: %s. Retrying."
                 logger.error(message, error, extra=extra)

@@ -11,12 +11,12 @@ from typing import Any, cast
 
 import click
 
-from plumtree_quic.admin.failed_instances import InstanceJobs
+from plumtree_quic.admin.instance_jobs import InstanceJobs
 from plumtree_quic.api.failed import JobInfo
 from plumtree_quic.api.message import Message
 from plumtree_quic.cli.control import escape_payload
 from plumtree_quic.cli.lines import read_lines
-from plumtree_quic.client.protocol.failed_jobs import READ_SIZE, pack_ids
+from plumtree_quic.client.protocol.jobs import READ_SIZE, pack_ids
 from plumtree_quic.errors import ConfigError, MessageTooLarge, NotAllowed, PlumtreeError, escape
 from plumtree_quic.observe.expiry import format_remaining
 

@@ -33,7 +33,7 @@ from plumtree_quic.errors import (
 from plumtree_quic.logs import JsonLines, Limit, LogLines, log_uncaught
 from plumtree_quic.node import Delegate, Message, Node
 from plumtree_quic.node.events import members_logger
-from plumtree_quic.node.node import lifecycle_of
+from plumtree_quic.node.node import runtime_of
 from plumtree_quic.pubsub.subscription import Subscription
 from plumtree_quic.system import install_hint
 from plumtree_quic.wire import MAX_TOPIC_BYTES
@@ -259,7 +259,7 @@ async def _run(
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         await admin.close()
-    if (error := lifecycle_of(node).state.stranded_error) is not None:
+    if (error := runtime_of(node).state.stranded_error) is not None:
         raise error
 
 

@@ -59,7 +59,7 @@ from plumtree_quic.errors import (
 )
 from plumtree_quic.ids import NodeId
 from plumtree_quic.instance_dirs import STORE_FILE, instance_directories
-from plumtree_quic.messages.keepers import Declaration
+from plumtree_quic.messages.job_stores import Declaration
 from plumtree_quic.net.engine.selection import choose_engine
 from plumtree_quic.net.engine.selftest import self_test
 from plumtree_quic.net.routes import find_send_error

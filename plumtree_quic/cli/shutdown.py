@@ -11,7 +11,7 @@ from typing import Self
 
 from plumtree_quic.concurrency.signals import restored_in_children
 from plumtree_quic.node import Node
-from plumtree_quic.node.node import lifecycle_of
+from plumtree_quic.node.node import runtime_of
 
 # Signals that arrive within this interval count as one, because timeout(1) signals both the process
 # and its process group.
@@ -51,7 +51,7 @@ class SignalHandler:
             if first_signal_at is None:
                 first_signal_at = now
             elif signum != signal.SIGHUP and now - first_signal_at >= SIGNAL_DEBOUNCE_S:
-                driver = lifecycle_of(node).state.started_driver
+                driver = runtime_of(node).state.started_driver
                 unsent_bytes = driver.drain.unsent_bytes() if driver is not None else 0
                 _force_exit(f"forced exit with {unsent_bytes} bytes unsent", 128 + signum)
             stop_event.set()

@@ -113,7 +113,7 @@ class Client:
         connection = self._connections.get(os.getpid()) or self._connect()
         if workers.unstarted_workers:
             workers.retry_unstarted()
-        if not connection.driver.is_reentrant_call:
+        if not connection.io.is_reentrant_call:
             return connection
         # A signal handler or finalizer interrupted this thread while it was using the connection.
         if self._reentrant_client is None:
@@ -124,7 +124,7 @@ class Client:
         pid = os.getpid()
         for other_pid in [key for key in list(self._connections) if key != pid]:
             if (inherited := self._connections.pop(other_pid, None)) is not None:
-                inherited.driver.disown()
+                inherited.io.disown()
         timeout_s = parse_timeout(self._timeout_s)
         new_connection = self._connection_class(self._directory, timeout_s, self._last_connection)
         connection = self._last_connection = self._connections.setdefault(pid, new_connection)
@@ -135,9 +135,9 @@ class Client:
         connection = self._get_connection()
         timeout_s = connection.timeout_s if timeout is None else parse_timeout(timeout)
         if self._spans is None:
-            return connection.driver.run(operation(connection, timeout_s))
+            return connection.io.run(operation(connection, timeout_s))
         with self._spans.around(operation):
-            return connection.driver.run(operation(connection, timeout_s))
+            return connection.io.run(operation(connection, timeout_s))
 
     def __enter__(self) -> Self:
         return self
@@ -164,13 +164,13 @@ class Client:
             for worker in stopping_workers:
                 worker.stop()
             try:
-                if not connection.driver.is_reentrant_call:
+                if not connection.io.is_reentrant_call:
                     workers.join(stopping_workers)
-                    connection.driver.run(connection.close())
+                    connection.io.run(connection.close())
             finally:
                 if self._connections.get(os.getpid()) is connection:
                     self._connections.pop(os.getpid(), None)
-                connection.driver.call_soon(connection.abort)
+                connection.io.call_soon(connection.abort)
         self.close_count += 1
         if self._reentrant_client is not None:
             self._reentrant_client.close()
@@ -541,13 +541,13 @@ class Client:
 
     def _iter_replies(self, replies: "ReplyStream", timeout_s: float) -> "Iterator[Reply]":
         connection = self._get_connection()
-        driver = connection.driver
+        io = connection.io
         try:
             with contextlib.nullcontext() if self._spans is None else self._spans.around(replies):
-                while (reply := driver.run(replies.next(connection, timeout_s))) is not None:
+                while (reply := io.run(replies.next(connection, timeout_s))) is not None:
                     yield reply
         finally:
-            driver.call_soon(replies.cancel)
+            io.call_soon(replies.cancel)
 
     def members(self, *, identity: "NodeId | str | None" = None) -> "list[Member]":
         """Return all members known to the node. See `Node.members`."""
@@ -561,4 +561,4 @@ class Client:
 def _abort(connections: "dict[int, ThreadConnection]") -> None:
     """Disconnect a client that was garbage collected."""
     for connection in connections.values():
-        connection.driver.call_soon(connection.abort)
+        connection.io.call_soon(connection.abort)

@@ -108,7 +108,7 @@ def broadcast(
     payload_bytes = parse_payload(payload)
 
     async def operation(connection: Connection, timeout_s: float) -> PublishResult:
-        now = connection.driver.now
+        now = connection.io.now
         if connection.bursts.on_call(now()):
             fields["more"] = True
         call = await connection.call(fields, payload_bytes, timeout_s)
@@ -128,13 +128,13 @@ def broadcast_many(
     fields = _publish_fields(topic, headers, trace)
 
     async def operation(connection: Connection, timeout_s: float) -> PublishResult:
-        deadline = connection.driver.now() + timeout_s
+        deadline = connection.io.now() + timeout_s
         (await connection.get_session(deadline)).check_size(max(map(len, bodies)))
         first_id = None
         sent = 0
         call_ids: dict[Session, list[int]] = {}
         for batch in _split_batches(bodies):
-            remaining_s = max(0.0, deadline - connection.driver.now())
+            remaining_s = max(0.0, deadline - connection.io.now())
             fields["sizes"] = [len(payload) for payload in batch]
             try:
                 call = await connection.call(fields, b"".join(batch), remaining_s)
@@ -172,10 +172,10 @@ async def _query_publishes(
     connection: Connection, queries: dict[Session, dict[str, Any]], timeout_s: float
 ) -> list[ClientFrame]:
     """Ask about earlier publish calls, on each session that made some, and return the responses."""
-    deadline = connection.driver.now() + timeout_s
+    deadline = connection.io.now() + timeout_s
     responses = []
     for session, fields in queries.items():
-        remaining_s = max(0.0, round(deadline - connection.driver.now(), 3))
+        remaining_s = max(0.0, round(deadline - connection.io.now(), 3))
         call = session.start(fields | {"timeout": remaining_s})
         try:
             responses.append((await connection.wait_call(call, deadline)).response)
@@ -282,7 +282,7 @@ def enqueue(job: "Job") -> Operation[MessageId]:
     }
 
     async def operation(connection: Connection, timeout_s: float) -> MessageId:
-        deadline = connection.driver.now() + timeout_s
+        deadline = connection.io.now() + timeout_s
         try:
             try:
                 return _message_id(await connection.call(fields, job.payload, timeout_s))
@@ -307,7 +307,7 @@ async def _enqueue_in_steps(
     """Enqueue a job through an older node, which makes no checks before it sends the job."""
     route = job.route
     assert route.keepers is not None
-    now = connection.driver.now
+    now = connection.io.now
     publish = broadcast(job.payload, route.topic, job.headers, trace)
     message_id, _, call_ids = await publish(connection, max(0.0, deadline - now()))
     confirm = kept_by(call_ids, route.keepers, route.group, route.copies)
@@ -336,7 +336,7 @@ def failed(group: str, limit: int | None) -> "Operation[list[FailedMessage]]":
 
 def _list_jobs(op: str, group: str, limit: int | None, info: type[_Info]) -> Operation[list[_Info]]:
     from plumtree_quic.api.work import check_group_name
-    from plumtree_quic.client.protocol.failed_jobs import unpack_page
+    from plumtree_quic.client.protocol.jobs import unpack_page
 
     fields = {"op": op, "group": check_group_name(group), "limit": limit, "times": True}
 
@@ -351,7 +351,7 @@ def _list_jobs(op: str, group: str, limit: int | None, info: type[_Info]) -> Ope
 def read_jobs(group: str, ids: object) -> "Operation[list[Message]]":
     """See `Client.read_jobs`."""
     from plumtree_quic.api.work import check_group_name
-    from plumtree_quic.client.protocol.failed_jobs import READ_SIZE, list_ids, pack_ids, unpack_job
+    from plumtree_quic.client.protocol.jobs import READ_SIZE, list_ids, pack_ids, unpack_job
 
     fields = {"op": "read_jobs", "group": check_group_name(group)}
     listed = list_ids(ids)
@@ -374,7 +374,7 @@ def read_jobs(group: str, ids: object) -> "Operation[list[Message]]":
 def change_jobs(op: str, group: str, ids: object) -> Operation[int]:
     """See `Client.retry_failed`, `Client.discard_failed` and `Client.cancel_pending`."""
     from plumtree_quic.api.work import check_group_name
-    from plumtree_quic.client.protocol.failed_jobs import pack_ids
+    from plumtree_quic.client.protocol.jobs import pack_ids
 
     fields = {"op": op, "group": check_group_name(group), "all": ids is None}
     payload = b"" if ids is None else pack_ids(ids)
@@ -442,7 +442,7 @@ class ReplyStream:
     async def next(self, connection: Connection, timeout_s: float) -> Reply | None:
         """Return the next reply, or None after the last one."""
         if self._call is None:
-            self._deadline = connection.driver.now() + timeout_s
+            self._deadline = connection.io.now() + timeout_s
             self._call = await connection.call(self.fields, self._payload, timeout_s)
         if not (await connection.wait_call(self._call, self._deadline)).items:
             return None

@@ -12,10 +12,10 @@ import plumtree_quic.api.members
 import plumtree_quic.api.queue_jobs
 import plumtree_quic.api.work
 import plumtree_quic.client.maps
-import plumtree_quic.client.protocol.failed_jobs
+import plumtree_quic.client.protocol.jobs
 import plumtree_quic.client.subscribers.threads
 import plumtree_quic.client.subscriptions
 import plumtree_quic.config.encoding_advice
 import plumtree_quic.messages.groups
-import plumtree_quic.messages.keepers
+import plumtree_quic.messages.job_stores
 import plumtree_quic.observe.health

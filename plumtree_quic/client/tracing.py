@@ -14,7 +14,7 @@ class ClientSpans(SpanFactory):
     def around(self, operation: object) -> AbstractContextManager[object]:
         """Open the span of a broadcast or request, and add its context to the call to the node.
 
-        Call this outside the client's driver: span processors may block or use the client.
+        Call this outside the client's `ClientIO`: span processors may block or use the client.
         """
         if not isinstance(operation, Send | ReplyStream):
             return nullcontext()

@@ -16,7 +16,7 @@ from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.config.patterns import Topic
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.observe.application import REFUSAL_REASONS, MapStats
-from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.observe.callback_health import HealthIssue
 from plumtree_quic.observe.windows import WINDOW_S
 from plumtree_quic.pubsub.broadcaster import Broadcaster
 from plumtree_quic.rpc.builtins import Builtin
@@ -156,7 +156,7 @@ class Maps:
             if not sync.copy.is_ready and (is_holding_work or self._writer_count(sync))
         )
 
-    def health_issues(self, now: float) -> list[CallbackIssue]:
+    def health_issues(self, now: float) -> list[HealthIssue]:
         """Return the maps' problems, for `Node.health`."""
         issues = []
         for name, sync in list(self.by_name.items()):
@@ -184,7 +184,7 @@ class Maps:
                 )
             problems += copy.types.problems()
             problems += sync.comparisons.problems(now)
-            issues += [CallbackIssue(f"map {name!r}", problem=each) for each in problems]
+            issues += [HealthIssue(f"map {name!r}", problem=each) for each in problems]
         return issues
 
     def stats(self) -> list[MapStats]:

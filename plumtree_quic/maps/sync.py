@@ -17,7 +17,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.maps.comparisons import Comparisons
 from plumtree_quic.maps.copy import MapCopy
 from plumtree_quic.maps.protocol.audiences import AudienceUpdate
-from plumtree_quic.maps.protocol.planner import MAX_PAUSE_S, MIN_PAUSE_S, Copies, Planner
+from plumtree_quic.maps.protocol.planner import MAX_PAUSE_S, MIN_PAUSE_S, OtherCopies, Planner
 from plumtree_quic.rates import poll_interval
 from plumtree_quic.rpc.transport import RpcTransport
 from plumtree_quic.security.policy import Policy
@@ -63,7 +63,7 @@ class MapSync:
     _applied_policy: Policy | None = None
     _audience_update: AudienceUpdate | None = None
 
-    def copies(self, driver: Driver) -> Copies:
+    def copies(self, driver: Driver) -> OtherCopies:
         """Return the other copies."""
         local_id = driver.node_id
         handler = self.copy.handler
@@ -82,7 +82,7 @@ class MapSync:
         }
         linked = {link.peer for link in list(self._transport.links())}
         own_rank = (not self.copy.may_write(local_id), driver.epoch, local_id)
-        return Copies(
+        return OtherCopies(
             [each for each, (_, may_write) in self._roles.items() if may_write],
             [each for each, role in self._roles.items() if role == (True, False)],
             linked,

@@ -27,13 +27,13 @@ from plumtree_quic.config import Settings
 from plumtree_quic.config.arguments import invalid_argument
 from plumtree_quic.errors import JoinError, LocalProtocolError, NodeClosed, NotCovered
 from plumtree_quic.node.resources import Lifespan, Resources, check_lifespan
-from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.observe.callback_health import HealthIssue
 from plumtree_quic.runtime.state import NodeState
 from plumtree_quic.runtime.supervisor import SupervisedTask
 
 if TYPE_CHECKING:
     from plumtree_quic.admin.server import AdminServer
-    from plumtree_quic.node.lifecycle import Lifecycle
+    from plumtree_quic.node.lifecycle import NodeRuntime
     from plumtree_quic.node.node import Node
 
 Main = Coroutine[Any, Any, object] | Callable[[], Awaitable[object]]
@@ -58,7 +58,7 @@ class AdminService:
     serves_clients: bool = False
     automatic: "AdminServer | None" = None
     on_leave: Callable[[], None] = lambda: None
-    socket_issues: tuple[CallbackIssue, ...] = ()
+    socket_issues: tuple[HealthIssue, ...] = ()
 
     async def create_automatic(self, node: "Node") -> "AdminServer | None":
         """Create the configured admin servers, unless the application runs its own."""
@@ -139,7 +139,7 @@ async def lifespan(node: "Node", state: NodeState, service: AdminService) -> Asy
         raise state.stranded_error.with_traceback(None)
 
 
-def run(node: "Node", lifecycle: "Lifecycle", main: Main | None, lifespan: Lifespan | None) -> None:
+def run(node: "Node", runtime: "NodeRuntime", main: Main | None, lifespan: Lifespan | None) -> None:
     """See `Node.run`."""
     try:
         if main is not None and not is_awaitable(main):
@@ -156,7 +156,7 @@ def run(node: "Node", lifecycle: "Lifecycle", main: Main | None, lifespan: Lifes
                 "run() cannot be called from a running event loop: use `async with` instead"
             )
         with restored_in_children():
-            error = asyncio.run(_run(node, lifecycle, main, lifespan))
+            error = asyncio.run(_run(node, runtime, main, lifespan))
         if error is not None:
             raise error
     finally:
@@ -164,7 +164,7 @@ def run(node: "Node", lifecycle: "Lifecycle", main: Main | None, lifespan: Lifes
 
 
 async def _run(
-    node: "Node", lifecycle: "Lifecycle", main: Main | None, lifespan: Lifespan | None
+    node: "Node", runtime: "NodeRuntime", main: Main | None, lifespan: Lifespan | None
 ) -> BaseException | None:
     """Handle the signals, and serve within `lifespan`. Return the exception to raise, if any."""
     loop = asyncio.get_running_loop()
@@ -184,34 +184,34 @@ async def _run(
     # A container may start this process with SIGTERM blocked, because the kernel discards signals
     # that PID 1 has no handler for. The handler is now installed, so unblock SIGTERM.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
-    lifecycle.admin.on_leave = stop_event.set
-    serve = partial(_serve, node, lifecycle, main, stop_event, resources.node_timeout_s)
-    error = await resources.hold(serve, lifecycle.shutdown_elapsed_s)
-    return error or lifecycle.state.stranded_error
+    runtime.admin.on_leave = stop_event.set
+    serve = partial(_serve, node, runtime, main, stop_event, resources.node_timeout_s)
+    error = await resources.hold(serve, runtime.shutdown_elapsed_s)
+    return error or runtime.state.stranded_error
 
 
 async def _serve(
     node: "Node",
-    lifecycle: "Lifecycle",
+    runtime: "NodeRuntime",
     main: Main | None,
     stop_event: asyncio.Event,
     shutdown_timeout_s: float,
 ) -> BaseException | None:
     """Run until the node closes, `main` finishes, or `stop_event` is set. Return main's error."""
-    async with _serving(node, lifecycle.state, lifecycle.admin):
-        if not lifecycle.state.is_live():
+    async with _serving(node, runtime.state, runtime.admin):
+        if not runtime.state.is_live():
             return None  # A subscriber closed the node while the servers were starting.
         # Objects created by imports are never freed, so exclude them from garbage collection.
         # Otherwise every full collection would pause the loop for 50 to 150 ms.
         gc.freeze()
-        context = isolate(lifecycle.context)
-        shutdown = lifecycle.running().shutdown
+        context = isolate(runtime.context)
+        shutdown = runtime.running().shutdown
         shutdown.timeout_s = shutdown_timeout_s
         stopped = spawn(stop_event.wait())
         closed = spawn(node.wait_closed())
         stop_tasks: list[asyncio.Task[Any]] = [stopped]
         if main is not None:
-            main_task = spawn(call_main(context, _await_main, main, lifecycle.state))
+            main_task = spawn(call_main(context, _await_main, main, runtime.state))
             shutdown.main = (main_task, context[current_call])
             stop_tasks.append(main_task)
         await asyncio.wait([*stop_tasks, closed], return_when=asyncio.FIRST_COMPLETED)
@@ -225,7 +225,7 @@ async def _serve(
         return None
     _, error = main_task.result()
     if error is None and not was_stopped:
-        return lifecycle.state.unsent_error
+        return runtime.state.unsent_error
     return None if isinstance(error, asyncio.CancelledError) else error
 
 

@@ -17,7 +17,7 @@ from plumtree_quic.net.engine.selection import EngineChoice
 from plumtree_quic.node.access import AccessMonitor
 from plumtree_quic.node.alarms import Alarms
 from plumtree_quic.node.events import Events
-from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.observe.callback_health import HealthIssue
 from plumtree_quic.observe.catch_up import CatchUpMonitor
 from plumtree_quic.observe.health import (
     CONNECT_GRACE_S,
@@ -97,7 +97,7 @@ class NodeStatus:
     _reloader: Reloader
     _store: MessageStore | None
     _stall: PublishStall
-    _health_issues: Callable[[float], tuple[CallbackIssue, ...]]
+    _health_issues: Callable[[float], tuple[HealthIssue, ...]]
     _subscriber_stats: Callable[[], dict[str, int]]
     _confirms_jobs: Callable[[], bool]
     alarms: Alarms

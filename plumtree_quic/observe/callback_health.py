@@ -24,7 +24,7 @@ SATURATED_S = 2.0
 
 
 @structs.frozen
-class CallbackIssue:
+class HealthIssue:
     """A callback's current problems.
 
     Attributes:
@@ -97,11 +97,11 @@ class CallbackMonitor:
 
     def check(
         self, now: float, *, is_overdue: bool = False, problem: str = ""
-    ) -> CallbackIssue | None:
+    ) -> HealthIssue | None:
         """Return the callback's current problems, or None.
 
         `is_overdue` means that the callback is still running calls whose callers have given up.
-        See `CallbackIssue` for `problem`.
+        See `HealthIssue` for `problem`.
         """
         raised_recently = now - self._raised_at <= WINDOW_S
         is_failing = raised_recently and self._consecutive_errors >= MIN_CONSECUTIVE_ERRORS
@@ -109,7 +109,7 @@ class CallbackMonitor:
         lost_dead_letter = now - self._dead_letter_failed_at <= WINDOW_S
         if not (is_failing or blocked_recently or is_overdue or problem or lost_dead_letter):
             return None
-        return CallbackIssue(
+        return HealthIssue(
             self.label,
             self._error_type if is_failing else "",
             self._blocked_s if blocked_recently else 0.0,
@@ -126,7 +126,7 @@ def describe_stuck_calls(
     has_backlog: bool,
     timeout_s: float | None = None,
 ) -> str:
-    """Return a subscriber's `CallbackIssue.problem`, or "" if none of its calls is stuck.
+    """Return a subscriber's `HealthIssue.problem`, or "" if none of its calls is stuck.
 
     `calls` has the start time and message (None for `on_gap`) of each attempt in progress.
     `timeout_s` is the subscriber's, which does not apply to `on_gap`.

@@ -9,7 +9,7 @@ from math import inf
 import attrs
 
 from plumtree_quic.observe.application import ConfirmationStats
-from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.observe.callback_health import HealthIssue
 from plumtree_quic.observe.calls import OTHER, CallStats
 
 # The default timeout. A call without a timeout would otherwise never be reported.
@@ -95,14 +95,14 @@ class ConfirmationMonitor:
             self._groups[name] = _Group()
         return MonitoredCall(self._groups[name], now)
 
-    def issues(self, now: float) -> list[CallbackIssue]:
+    def issues(self, now: float) -> list[HealthIssue]:
         """Return the problems for `Node.health`. Thread-safe."""
         issues = []
         for name, group in self._groups.copy().items():
             if group.is_failing(now):
                 age_s = max(0.0, now - group.unconfirmed_at)
                 problem = f"had unconfirmed jobs, most recently {age_s:.0f} s ago: {group.reason}"
-                issues.append(CallbackIssue(f"group {name!r}", problem=problem))
+                issues.append(HealthIssue(f"group {name!r}", problem=problem))
         return issues
 
     def stats(self, now: float) -> list[ConfirmationStats]:

@@ -15,7 +15,7 @@ from plumtree_quic.api.subscriber_runner import SubscriberRunner, Task
 from plumtree_quic.api.work import WorkOptions
 from plumtree_quic.concurrency.loop_thread import running_loop
 from plumtree_quic.concurrency.user_code import UserCall, current_call, name_of
-from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.observe.callback_health import HealthIssue
 from plumtree_quic.pubsub.broadcaster import Broadcaster
 from plumtree_quic.pubsub.receipt import Receipt
 from plumtree_quic.pubsub.registry import describe_topics
@@ -96,7 +96,7 @@ class NodeSubscriber(SubscriberRunner):
                 calls[None] = context[current_call]
         return calls
 
-    def health_issue(self, now: float) -> CallbackIssue | None:
+    def health_issue(self, now: float) -> HealthIssue | None:
         """Return the subscriber's current problems, or None. Thread-safe."""
         problem = self.describe_stuck(now, has_backlog=self.backlog > 0)
         return self.health.check(now, problem=problem)

@@ -24,7 +24,7 @@ from plumtree_quic.concurrency.user_code import UserCall, name_of
 from plumtree_quic.concurrency.yielding import YIELD_INTERVAL_S
 from plumtree_quic.errors import ConfigError, IdentityConflict, NodeClosed, PlumtreeError
 from plumtree_quic.observe.application import SubscriberStats
-from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.observe.callback_health import HealthIssue
 from plumtree_quic.observe.calls import CallStats
 from plumtree_quic.observe.losses import Loss
 from plumtree_quic.proto.effects import Effect
@@ -80,7 +80,7 @@ class Subscribers:
     _subscribers: list[NodeSubscriber] = attrs.field(factory=list)
     has_never_run: bool = False
     client_stats: CallStats = attrs.field(factory=lambda: CallStats({}))
-    client_issues: dict[object, list[CallbackIssue]] = attrs.field(factory=dict)
+    client_issues: dict[object, list[HealthIssue]] = attrs.field(factory=dict)
     _is_open: bool = False
     _has_store: bool = False
     _rng: Random = attrs.field(init=False)
@@ -130,7 +130,7 @@ class Subscribers:
     def _of_application(self) -> list[NodeSubscriber]:
         return [each for each in self._subscribers if each.tasks and not each.work.is_builtin]
 
-    def health_issues(self, now: float) -> list[CallbackIssue]:
+    def health_issues(self, now: float) -> list[HealthIssue]:
         """Return the subscribers' health issues for `Node.health`. Thread-safe."""
         issues = []
         for subscriber in list(self._subscribers):

@@ -42,12 +42,12 @@ from plumtree_quic.runtime.state import NodeState
 from plumtree_quic.runtime.supervisor import SupervisedTask
 
 if TYPE_CHECKING:
-    from plumtree_quic.messages.keepers import Age, Declaration, Shape
+    from plumtree_quic.messages.job_stores import Age, Declaration, Shape
     from plumtree_quic.messages.signed import Range
     from plumtree_quic.observe.confirmations import ConfirmationMonitor
     from plumtree_quic.pubsub.receipt import Receipt
     from plumtree_quic.queues.adoption.siblings import Siblings
-    from plumtree_quic.queues.job_store.keeper import Keeper
+    from plumtree_quic.queues.job_store.job_store import JobStore
     from plumtree_quic.queues.job_store.outbox_limit import OutboxLimit
     from plumtree_quic.queues.job_store.outbox_wait import OutboxWait
     from plumtree_quic.queues.notices import Notices
@@ -79,9 +79,9 @@ _MARKER = Builtin(lambda _: False, lambda *_: None)
 LOSS_REASONS = ("expired", "dropped", "abandoned")
 
 
-def preload_keeper() -> None:
+def preload_job_store() -> None:
     """Import the code for durable groups, so that a node that needs it starts without blocking."""
-    import_module("plumtree_quic.queues.job_store.keeper")
+    import_module("plumtree_quic.queues.job_store.job_store")
     import_module("plumtree_quic.queues.notices")
 
 
@@ -93,7 +93,7 @@ class Discovery:
         ledgers, contents: what the store has recovered, or None for an empty outbox.
         set_outbox_limit: installs the check that raises OutboxFull.
         set_outbox_wait: installs the wait for room.
-        calling_group: see `Keeper`.
+        calling_group: see `JobStore`.
     """
 
     _state: NodeState
@@ -107,7 +107,7 @@ class Discovery:
     _set_outbox_limit: Callable[[OutboxLimit], None]
     _set_outbox_wait: Callable[[OutboxWait], None]
     _calling_group: Callable[[], str]
-    keeper: Keeper | None = None
+    job_store: JobStore | None = None
     adoption: Adoption | None = None
     has_published: bool = False
     _first_published_at: float = -inf
@@ -128,27 +128,27 @@ class Discovery:
         if self._contents:
             self._start_notices().restore(self._contents.values)
         if self._ledgers or self._contents:
-            self._start_keeper()
+            self._start_job_store()
             self._apply_declarations()
         for declaration in declarations:
             self.declare(declaration)
 
     def declare(self, declaration: Declaration) -> None:
         """See `Node.keep_for`."""
-        self._start_keeper().declare(declaration)
+        self._start_job_store().declare(declaration)
         self._apply_declarations()
 
     def _apply_declarations(self) -> None:
         """Limit declared work, and tell replicas that they can leave it here when they are full."""
-        assert self.keeper is not None
-        if self.keeper.directory.declared and not self._has_outbox_limit:
+        assert self.job_store is not None
+        if self.job_store.directory.declared and not self._has_outbox_limit:
             self._has_outbox_limit = True
-            self._set_outbox_limit(self.keeper.outbox_limit)
+            self._set_outbox_limit(self.job_store.outbox_limit)
         if self._state.store is None:
             return  # replicas take a declaration to mean that the jobs outlive this process
-        declared = self.keeper.directory.declared
+        declared = self.job_store.directory.declared
         copies = {COPIES_PREFIX + name for name, each in declared.items() if each.has_publishers}
-        for name, builtin in self.keeper.copies.builtins().items() if copies else ():
+        for name, builtin in self.job_store.copies.builtins().items() if copies else ():
             self._handlers.add_unadvertised(name, builtin)
         for name in sorted(
             ({OUTBOX_PREFIX + each for each in declared} | copies) - self._advertised
@@ -168,23 +168,23 @@ class Discovery:
     def watch(self, siblings: Siblings) -> None:
         """Adopt the work of the instances that stop."""
         storage = self._config.storage
-        self.adoption = Adoption(self._state, siblings, storage, self, self._start_keeper)
+        self.adoption = Adoption(self._state, siblings, storage, self, self._start_job_store)
         self.adoption.start()
 
-    def informed_keeper(self) -> Keeper:
+    def informed_job_store(self) -> JobStore:
         """Return the keeper for a call about a group's jobs, even if this node has no jobs."""
-        if self.keeper is None:
-            self._start_keeper()
+        if self.job_store is None:
+            self._start_job_store()
             self.scan()
-        assert self.keeper is not None
-        return self.keeper
+        assert self.job_store is not None
+        return self.job_store
 
-    def _start_keeper(self) -> Keeper:
-        from plumtree_quic.queues.job_store.keeper import Keeper
+    def _start_job_store(self) -> JobStore:
+        from plumtree_quic.queues.job_store.job_store import JobStore
         from plumtree_quic.store.outbox import OutboxContents
 
-        if self.keeper is None:
-            self.keeper = Keeper(
+        if self.job_store is None:
+            self.job_store = JobStore(
                 driver=self._driver,
                 streams=self._streams,
                 requests=self._requests,
@@ -194,14 +194,14 @@ class Discovery:
                 contents=self._contents or OutboxContents((), {}),
                 calling_group=self._calling_group,
             )
-            self._set_outbox_wait(self.keeper.outbox_wait)
+            self._set_outbox_wait(self.job_store.outbox_wait)
             self._contents = None
-            builtin = Builtin(lambda _: True, self.keeper.on_inquiry)
+            builtin = Builtin(lambda _: True, self.job_store.on_inquiry)
             self._handlers.add_unadvertised(INQUIRY_HANDLER, builtin)
             self._scan_soon(0.0)
         if self.has_published:
-            self.keeper.on_published()
-        return self.keeper
+            self.job_store.on_published()
+        return self.job_store
 
     def _start_notices(self) -> Notices:
         from plumtree_quic.queues.notices import Notices
@@ -228,11 +228,11 @@ class Discovery:
 
     def waits_for(self, name: str) -> tuple[str, ...]:
         """See `OutboxWait.waits_for`."""
-        return () if self.keeper is None else self.keeper.outbox_wait.waits_for(name)
+        return () if self.job_store is None else self.job_store.outbox_wait.waits_for(name)
 
     async def is_letter_taken(self, sender: str, receipt: Receipt) -> bool:
         """See `Acceptance.is_letter_taken`."""
-        self.informed_keeper()
+        self.informed_job_store()
         return await self.acceptance().is_letter_taken(sender, receipt._topic, receipt._messages())
 
     def on_join_progress(self) -> None:
@@ -244,8 +244,8 @@ class Discovery:
         """Note this node's first broadcast."""
         self.has_published = True
         self._first_published_at = time.monotonic()
-        if self.keeper is not None:
-            self.keeper.on_published()
+        if self.job_store is not None:
+            self.job_store.on_published()
         self._scan_soon(0.0)
 
     def on_members_changed(self) -> None:
@@ -292,17 +292,17 @@ class Discovery:
             self._notices.scan(keepers_with_publishers)
             known = self._notices.names()
             remembered = self._remembered(self._notices)
-        if self.keeper or ((advertisers or remembered) and self._may_keep):
-            keeper = self._start_keeper()
-            keeper.directory.remembered = remembered
-            keeper.directory.keepers_with_publishers = keepers_with_publishers
-            keeper.directory.plain = plain
+        if self.job_store or ((advertisers or remembered) and self._may_keep):
+            job_store = self._start_job_store()
+            job_store.directory.remembered = remembered
+            job_store.directory.keepers_with_publishers = keepers_with_publishers
+            job_store.directory.plain = plain
             if self._notices is not None:
-                keeper.directory.described_at = self._notices.described_at()
-                keeper.directory.retired = self._notices.retired()
-            keeper.set_advertisers(advertisers)
-            known.update(group.ledger.name for group in keeper.directory.groups)
-            known.update(keeper.directory.declared)
+                job_store.directory.described_at = self._notices.described_at()
+                job_store.directory.retired = self._notices.retired()
+            job_store.set_advertisers(advertisers)
+            known.update(group.ledger.name for group in job_store.directory.groups)
+            known.update(job_store.directory.declared)
         if gone or self._deserted:
             # These have their own alarms, and need none once they have ended.
             self._deserted |= dict.fromkeys(known & (gone.keys() | self._deserted.keys()), "")
@@ -338,14 +338,14 @@ class Discovery:
             self._notices.tick()
         if self._may_keep or (self._notices is not None and self._notices.is_replica):
             self.scan()
-        if self.keeper is not None:
-            self.keeper.tick()
-            self._advertise_unkept(self.keeper)
+        if self.job_store is not None:
+            self.job_store.tick()
+            self._advertise_unkept(self.job_store)
 
-    def _advertise_unkept(self, keeper: Keeper) -> None:
+    def _advertise_unkept(self, job_store: JobStore) -> None:
         """Keep replicas from relying on this node's outbox for the groups that it cannot serve."""
-        relayed = {each.ledger.name for each in keeper.directory.groups if each.is_relayed}
-        for name in sorted(relayed | keeper.health.unkept_names):
+        relayed = {each.ledger.name for each in job_store.directory.groups if each.is_relayed}
+        for name in sorted(relayed | job_store.health.unkept_names):
             if (handler := UNKEPT_PREFIX + name) in self._advertised:
                 continue
             self._advertised.add(handler)
@@ -360,7 +360,9 @@ class Discovery:
 
         self._state.driver()
         if self._acceptance is None:
-            self._acceptance = Acceptance(self._start_keeper(), self._streams, self._state.driver)
+            self._acceptance = Acceptance(
+                self._start_job_store(), self._streams, self._state.driver
+            )
         return self._acceptance
 
     def confirmations(self) -> Confirmations:
@@ -377,21 +379,21 @@ class Discovery:
         return None if self._confirmations is None else self._confirmations.monitor
 
     def _on_kept(self, keeper: NodeId, name: str, epoch: int, ranges: Sequence[Range]) -> None:
-        if self.keeper is not None:
-            self.keeper.on_confirmed(keeper, name, epoch, ranges)
+        if self.job_store is not None:
+            self.job_store.on_confirmed(keeper, name, epoch, ranges)
 
     def close(self) -> None:
         """Stop all calls."""
-        for each in (self.keeper, self._confirmations):
+        for each in (self.job_store, self._confirmations):
             if each is not None:
                 each.close()
 
     def forget(self, name: str) -> int:
         """See `Node.forget_group`."""
-        keeper = self._start_keeper()
+        job_store = self._start_job_store()
         self.scan()
         is_described = self._notices is not None and self._notices.can_retire(name)
-        lost_count = keeper.forget(name, is_described=is_described)
+        lost_count = job_store.forget(name, is_described=is_described)
         if self._notices is not None:
             self._notices.retire(name)
         self._deserted[name] = ""
@@ -405,7 +407,7 @@ class Discovery:
 
     def stats(self) -> dict[str, int]:
         """Return the loss counters, and the gauges of the outbox."""
-        lost: Mapping[str, int] = {} if self.keeper is None else self.keeper.directory.lost
+        lost: Mapping[str, int] = {} if self.job_store is None else self.job_store.directory.lost
         stats = {f"kept_{reason}": lost.get(reason, 0) for reason in LOSS_REASONS}
-        outbox = self.keeper and self.keeper.holdings.outbox
+        outbox = self.job_store and self.job_store.indexer.outbox
         return stats | outbox.stats() if outbox else stats

@@ -26,7 +26,7 @@ from plumtree_quic.messages.delays import DELAYS_SINCE_MINOR, DUE_HEADER, MAX_DE
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.pubsub.broadcaster import Broadcaster, OnSequenced
 from plumtree_quic.pubsub.receipt import Receipt
-from plumtree_quic.queues.service import GroupService
+from plumtree_quic.queues.service import QueueService
 from plumtree_quic.runtime.state import MEMBER_LIST_TIMEOUT_S, NodeState
 from plumtree_quic.store.outbox import OutboxStore
 
@@ -82,7 +82,7 @@ class Enqueuer:
 
     _state: NodeState
     _broadcaster: Broadcaster
-    _groups: GroupService
+    _groups: QueueService
     _wait_for_members: Callable[[], Awaitable[None]]
     _uptime_s: Callable[[], float]
     _certificate_s: Callable[[], float]
@@ -248,7 +248,7 @@ class Enqueuer:
         self, route: Route, queue: _QueueState, receipt: Receipt, deadline: float
     ) -> None:
         """Unless the job is on disk, wait for a worker to hold it, in case this node crashes."""
-        from plumtree_quic.queues.protocol.job_store.kept_group import DROPPED
+        from plumtree_quic.queues.protocol.job_store.offer_planner import DROPPED
 
         store = self._state.store
         if store is not None and store.durable and isinstance(store, OutboxStore):

@@ -29,7 +29,7 @@ from plumtree_quic.messages.builtin_names import (
     keep_name_for,
     subject_of,
 )
-from plumtree_quic.messages.keepers import Age, Shape
+from plumtree_quic.messages.job_stores import Age, Shape
 from plumtree_quic.messages.notices import Notice
 from plumtree_quic.net.interface import LinkProtocol
 from plumtree_quic.queues.protocol.job_store.directory import (

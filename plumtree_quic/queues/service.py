@@ -29,12 +29,12 @@ from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import ConfigError, NodeClosed, NotAllowed
 from plumtree_quic.ids import NodeId
 from plumtree_quic.instance_dirs import has_store, instance_directories
-from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.observe.callback_health import HealthIssue
 from plumtree_quic.observe.losses import Loss
 from plumtree_quic.pubsub.broadcaster import Broadcaster
 from plumtree_quic.pubsub.delivery import Delivery
 from plumtree_quic.queues.adoption.siblings import Siblings
-from plumtree_quic.queues.discovery import Discovery, preload_keeper
+from plumtree_quic.queues.discovery import Discovery, preload_job_store
 from plumtree_quic.queues.replica.registry import Groups
 from plumtree_quic.rpc.service import RpcService
 from plumtree_quic.runtime.callbacks import Callbacks
@@ -46,14 +46,14 @@ from plumtree_quic.store.outbox import OutboxContents
 
 if TYPE_CHECKING:
     from plumtree_quic.api.queue_jobs import Route
-    from plumtree_quic.messages.keepers import Declaration
+    from plumtree_quic.messages.job_stores import Declaration
     from plumtree_quic.queues.adoption.ignored import IgnoredOutboxes
     from plumtree_quic.queues.replica.group import Group
     from plumtree_quic.runtime.tracing import Spans
 
 
 @attrs.define(eq=False, repr=False)
-class GroupService:
+class QueueService:
     """A node's replicas and its keeper. Iterating yields the groups once the node is running.
 
     Args:
@@ -124,8 +124,8 @@ class GroupService:
 
     def declare_queue(self, route: "Route", *, may_declare: bool) -> None:
         """Make sure that this node keeps its own jobs of a queue, in memory if it has no store."""
-        keeper = self.discovery.keeper
-        declared = None if keeper is None else keeper.directory.declared.get(route.group)
+        job_store = self.discovery.job_store
+        declared = None if job_store is None else job_store.directory.declared.get(route.group)
         if declared is not None:
             from plumtree_quic.queues.protocol.job_store.ledger import admits
 
@@ -135,10 +135,10 @@ class GroupService:
         from plumtree_quic.queues.job_store.declarations import parse_declaration
 
         new = parse_declaration(route.group, route.topic, route.workers)
-        if keeper is not None and declared is not None:
+        if job_store is not None and declared is not None:
             old = declared.declaration
             # An earlier call may have mistyped the workers, who then never came.
-            is_served = any(each.replicas for each in keeper.directory.serving(declared))
+            is_served = any(each.replicas for each in job_store.directory.serving(declared))
             is_similar = attrs.evolve(old, replicas=new.replicas) == new
             if route.group in self._declarations or is_served or not is_similar:
                 raise ConfigError(
@@ -156,10 +156,10 @@ class GroupService:
 
     def refuses_delays(self, route: "Route") -> bool:
         """Return whether a worker of a queue has reported that too many of its jobs sleep."""
-        keeper = self.discovery.keeper
-        return keeper is not None and any(
+        job_store = self.discovery.job_store
+        return job_store is not None and any(
             each.ledger.identity.path == route.workers and each.refuses_delays(time.monotonic())
-            for each in keeper.directory.named(route.group)
+            for each in job_store.directory.named(route.group)
         )
 
     def check_disk(self, instance: str | None, others: Iterable["Declaration"] = ()) -> None:
@@ -174,8 +174,8 @@ class GroupService:
     def forget(self, name: str) -> int:
         """See `Node.forget_group`."""
         lost_count = self.discovery.forget(name)
-        keeper = self.discovery.keeper
-        if keeper is not None and name not in keeper.directory.declared:
+        job_store = self.discovery.job_store
+        if job_store is not None and name not in job_store.directory.declared:
             self._declarations.pop(name, None)
         self.discovery.scan()  # so that the next scrape shows the retirement
         if self._state.scrapes is not None:
@@ -190,7 +190,7 @@ class GroupService:
         has_recovered = recovered.ledgers or self._outbox_contents
         if has_recovered or self._declarations or self.has_durable_group:
             with setup_lock:
-                preload_keeper()
+                preload_job_store()
             self._check_stored(outbox, instance)
         if (siblings := self._siblings()) is not None:
             siblings.mark()
@@ -262,19 +262,19 @@ class GroupService:
     def tick(self, has_member_list: Callable[[], bool]) -> None:
         """Do the periodic work. Call this every second."""
         self.discovery.tick()
-        keeper = self.discovery.keeper
+        job_store = self.discovery.job_store
         # Without the member list, a keeper would conclude that it is the only one.
-        if keeper is not None and keeper.comparisons.readiness() and has_member_list():
-            keeper.comparisons.update_readiness()
+        if job_store is not None and job_store.comparisons.readiness() and has_member_list():
+            job_store.comparisons.update_readiness()
 
     def on_bundle(self, stored: StoredBundle) -> None:
         """Show the keeper a bundle that is about to be delivered."""
         discovery = self.discovery
         if not (discovery.has_published or stored.link) and stored.origin == self._state.node_id:
             discovery.on_published()
-        keeper = discovery.keeper
-        if keeper is not None and (keeper.directory.groups or keeper.directory.declared):
-            keeper.holdings.on_bundle(stored)
+        job_store = discovery.job_store
+        if job_store is not None and (job_store.directory.groups or job_store.directory.declared):
+            job_store.indexer.on_bundle(stored)
 
     def on_members_changed(self) -> None:
         """Look for new and departed replicas."""
@@ -284,9 +284,9 @@ class GroupService:
 
     def on_losses(self, losses: Iterable[Loss]) -> None:
         """Note the losses that have just been reported."""
-        keeper = self.discovery.keeper
-        if keeper is not None and any(each.reason == "kept_expired" for each in losses):
-            keeper.on_expiry_reported()
+        job_store = self.discovery.job_store
+        if job_store is not None and any(each.reason == "kept_expired" for each in losses):
+            job_store.on_expiry_reported()
 
     def readiness(self) -> tuple[str, ...]:
         """Return why the groups are not ready."""
@@ -294,17 +294,17 @@ class GroupService:
 
     def keeper_readiness(self) -> tuple[str, ...]:
         """Return why a keeper may not have the other keepers' jobs yet. Thread-safe."""
-        keeper = self.discovery.keeper
-        return () if keeper is None else keeper.comparisons.readiness()
+        job_store = self.discovery.job_store
+        return () if job_store is None else job_store.comparisons.readiness()
 
-    def health_issues(self, now: float) -> tuple[CallbackIssue, ...]:
+    def health_issues(self, now: float) -> tuple[HealthIssue, ...]:
         """Return the issues of the replicas, the keeper, `kept_by` and adoption. Thread-safe."""
         monitor = self.discovery.confirmation_monitor
-        keeper = self.discovery.keeper
+        job_store = self.discovery.job_store
         adoption = self.discovery.adoption
         return (
             *self._groups.health_issues(now),
-            *(keeper.health.issues() if keeper else ()),
+            *(job_store.health.issues() if job_store else ()),
             *(monitor.issues(now) if monitor else ()),
             *(adoption.issues if adoption else ()),
             *(self._ignored.issues if self._ignored else ()),
@@ -312,8 +312,8 @@ class GroupService:
 
     def confirms_jobs(self) -> bool:
         """Return whether a group is declared with `publishers`. Thread-safe."""
-        keeper = self.discovery.keeper
-        declared = list(keeper.directory.declared.values()) if keeper else []
+        job_store = self.discovery.job_store
+        declared = list(job_store.directory.declared.values()) if job_store else []
         return any(each.has_publishers for each in declared)
 
     def stats(self) -> dict[str, int]:
@@ -327,24 +327,24 @@ class GroupService:
         for group in self._groups:
             group.end_handover()
 
-    def begin_keeper_handover(self) -> None:
+    def begin_job_store_handover(self) -> None:
         """Prepare the keeper for its own handover."""
         self.discovery.scan()  # a short-lived publisher may not have opened its ledgers yet
 
-    def is_keeper_handing_over(self) -> bool:
+    def is_job_store_handing_over(self) -> bool:
         """See `Departure.is_handing_over`."""
-        keeper = self.discovery.keeper
-        return keeper is not None and keeper.departure.is_handing_over()
+        job_store = self.discovery.job_store
+        return job_store is not None and job_store.departure.is_handing_over()
 
-    def is_keeper_saving_jobs(self) -> bool:
+    def is_job_store_saving_jobs(self) -> bool:
         """See `Departure.is_saving_jobs`."""
-        keeper = self.discovery.keeper
-        return keeper is not None and keeper.departure.is_saving_jobs()
+        job_store = self.discovery.job_store
+        return job_store is not None and job_store.departure.is_saving_jobs()
 
-    def end_keeper_handover(self) -> None:
+    def end_job_store_handover(self) -> None:
         """See `Departure.end_handover`."""
-        if (keeper := self.discovery.keeper) is not None:
-            keeper.departure.end_handover()
+        if (job_store := self.discovery.job_store) is not None:
+            job_store.departure.end_handover()
 
     def close(self) -> None:
         """Stop the replicas, and then the keeper."""
@@ -353,9 +353,9 @@ class GroupService:
         self.discovery.close()
 
     def save_and_report(self) -> None:
-        """See `Keeper.save_and_report`."""
-        if (keeper := self.discovery.keeper) is not None:
-            self._state.stranded_error = keeper.save_and_report()
+        """See `JobStore.save_and_report`."""
+        if (job_store := self.discovery.job_store) is not None:
+            self._state.stranded_error = job_store.save_and_report()
 
     async def release(self, deadline: float) -> None:
         """See `Adoption.close`."""

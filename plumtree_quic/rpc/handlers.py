@@ -43,7 +43,7 @@ from plumtree_quic.frozen import Draft
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.builtin_names import ImpliedName, is_builtin_name
 from plumtree_quic.messages.direct import CallPayload, Direct, DirectKind, RejectReason
-from plumtree_quic.observe.callback_health import CallbackIssue, CallbackMonitor
+from plumtree_quic.observe.callback_health import CallbackMonitor, HealthIssue
 from plumtree_quic.observe.calls import CallStats
 from plumtree_quic.rpc.builtins import Builtin, Builtins
 from plumtree_quic.rpc.jobs import Handler, IncomingRequest
@@ -217,7 +217,7 @@ class Handlers:
         handlers = self._handlers.copy().items()
         return {name: handler.stats.snapshot(handler.waiting.size) for name, handler in handlers}
 
-    def health_issues(self, now: float) -> list[CallbackIssue]:
+    def health_issues(self, now: float) -> list[HealthIssue]:
         """Return the handlers' health issues, for `Node.health`. Thread-safe."""
         issues = (handler.health_issue(now) for handler in list(self._handlers.values()))
         return list(filter(None, issues))

@@ -18,7 +18,7 @@ from plumtree_quic.concurrency.user_code import (
     UserCall,
 )
 from plumtree_quic.ids import NodeId
-from plumtree_quic.observe.callback_health import SATURATED_S, CallbackIssue, CallbackMonitor
+from plumtree_quic.observe.callback_health import SATURATED_S, CallbackMonitor, HealthIssue
 from plumtree_quic.observe.calls import HANDLER_REASONS, CallStats
 from plumtree_quic.rpc.caller_queue import CallerQueue
 from plumtree_quic.rpc.shedding import CallHistory
@@ -90,13 +90,13 @@ class Handler:
             return False
         return len(self.running) + unsent_count < self.concurrency
 
-    def health_issue(self, now: float) -> CallbackIssue | None:
+    def health_issue(self, now: float) -> HealthIssue | None:
         """Return the handler's current health issue, or None."""
         issue = self.health.check(now, is_overdue=bool(self.overdue))
         # Requests that wait only for their callers to read do not show a lack of slots.
         queued_count = self.waiting.size if self.is_full or not self.unsent.size else 0
         if queued_count and now - self.queued_since > SATURATED_S:
-            issue = issue or CallbackIssue(self.health.label)
+            issue = issue or HealthIssue(self.health.label)
             issue = attrs.evolve(issue, concurrency=self.concurrency, queued_requests=queued_count)
         return issue
 

@@ -19,7 +19,7 @@ from plumtree_quic.messages.builtin_names import (
     is_builtin_name,
     subject_of,
 )
-from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.observe.callback_health import HealthIssue
 from plumtree_quic.rates import TokenBucket
 from plumtree_quic.runtime.state import NodeState
 from plumtree_quic.wire.signed import SHORTER_CHAIN_ADVICE
@@ -133,7 +133,7 @@ class Metadata:
 
     # --- names that members cannot see ------------------------------------------------------------
 
-    def health_issues(self) -> list[CallbackIssue]:
+    def health_issues(self) -> list[HealthIssue]:
         """Return the names that members cannot see, for `Node.health`."""
         driver = self._state.started_driver
         if driver is None or not driver.omitted_names:
@@ -142,7 +142,7 @@ class Metadata:
             f"does not advertise {_summarize(driver.omitted_names)}, because its certificate chain "
             f"leaves too little room in its record; {SHORTER_CHAIN_ADVICE}"
         )
-        return [CallbackIssue("this node", problem=problem)]
+        return [HealthIssue("this node", problem=problem)]
 
 
 def _summarize(handlers: Iterable[str]) -> str:

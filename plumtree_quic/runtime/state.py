@@ -64,7 +64,7 @@ class AcceptanceWaiter(Protocol):
 # No slots, because a forked child replaces this object's class (see concurrency/fork.py).
 @structs.define(eq=False, slots=False)
 class NodeState:
-    """A node's state from startup (by `Lifecycle`) to shutdown (by `Shutdown`).
+    """A node's state from startup (by `NodeRuntime`) to shutdown (by `Shutdown`).
 
     Attributes:
         node_id: with instance="auto", the ID has no instance name until startup.

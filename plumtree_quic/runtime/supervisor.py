@@ -8,7 +8,7 @@ from contextvars import Context, copy_context
 from typing import Any
 
 from plumtree_quic.concurrency.tasks import spawn
-from plumtree_quic.observe.callback_health import CallbackIssue, CallbackMonitor
+from plumtree_quic.observe.callback_health import CallbackMonitor, HealthIssue
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -58,7 +58,7 @@ class SupervisedTask:
             self._restart_timer.cancel()
             self._start()
 
-    def health_issue(self, now: float) -> CallbackIssue | None:
+    def health_issue(self, now: float) -> HealthIssue | None:
         """Return a health issue if the task keeps crashing, for `Node.health`."""
         return self._crash_monitor.check(now)
 

@@ -12,7 +12,7 @@ from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.config.arguments import check_count, check_flag, invalid_argument
 from plumtree_quic.driver.driver import make_driver
 from plumtree_quic.errors import LocalProtocolError, TimedOut
-from plumtree_quic.node.node import Node, lifecycle_of
+from plumtree_quic.node.node import Node, runtime_of
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.pki.credentials import QuicConfig
 from plumtree_quic.sim.faults import NetworkConditions
@@ -83,15 +83,15 @@ def _start(
         node.start().send(None)
     except StopIteration:
         pass
-    lifecycle = lifecycle_of(node)
-    driver = lifecycle.running().driver
+    runtime = runtime_of(node)
+    driver = runtime.running().driver
     driver.publisher.skip_tree_forming()
     driver.dialer.dial_seeds([other.address for other in nodes])
     world.clock.run_ready()
     skip_baseline(node)
     nodes.append(node)
-    lifecycle.before_request = lambda: _wait_for_metadata(nodes)
-    lifecycle.broadcaster.after_send = lambda: _wait_for_subscribers(nodes)
+    runtime.before_request = lambda: _wait_for_metadata(nodes)
+    runtime.broadcaster.after_send = lambda: _wait_for_subscribers(nodes)
 
 
 @cache
@@ -120,7 +120,7 @@ async def _wait_for_subscribers(nodes: Sequence[Node]) -> None:
 
 
 def _running_nodes(nodes: Sequence[Node]) -> list[Node]:
-    return [node for node in nodes if lifecycle_of(node).state.loop is not None]
+    return [node for node in nodes if runtime_of(node).state.loop is not None]
 
 
 async def _wait_converged(find_differences: Callable[[], Sequence[str]], error_prefix: str) -> None:

@@ -5,13 +5,13 @@ import hashlib
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.builtin_names import KEEP_HANDLER
-from plumtree_quic.messages.keepers import Shape
+from plumtree_quic.messages.job_stores import Shape
 from plumtree_quic.messages.notices import Notice
 from plumtree_quic.messages.signed import SignatureAlgorithm
 from plumtree_quic.wire import values
 from plumtree_quic.wire.calls import MAX_HANDLER_NAME_BYTES
 from plumtree_quic.wire.groups import read_node_id, read_rows
-from plumtree_quic.wire.keepers import pack_shape, read_shape
+from plumtree_quic.wire.job_stores import pack_shape, read_shape
 from plumtree_quic.wire.signed import Sign, no_signature, read_algorithm, read_chain
 
 # Enough for the largest shape, and for any chain that fits in a member record.

@@ -18,7 +18,7 @@ from plumtree_quic.admin.metrics import render
 from plumtree_quic.cli import main
 from plumtree_quic.cli.status_application import application_lines
 from plumtree_quic.node.application import ApplicationStatus
-from plumtree_quic.node.node import lifecycle_of
+from plumtree_quic.node.node import runtime_of
 from plumtree_quic.testing import cluster
 from tests.rigs import inside, nodes
 from tests.rigs.http import send
@@ -184,8 +184,8 @@ async def test_commands_on_one_keeper(pki, tmp_path, command):
         for web in webs:
             await confirm(web, 2)
         await until(lambda: inside.kept_group_stats(first)[0].failed == 4)
-        discovery = lifecycle_of(first).running().groups.discovery
-        await until(lambda: discovery.keeper.directory.declared["g"].peers.known)
+        discovery = runtime_of(first).running().queues.discovery
+        await until(lambda: discovery.job_store.directory.declared["g"].peers.known)
         for node in (*webs, second):
             await node.shutdown()
 

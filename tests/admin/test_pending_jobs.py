@@ -20,7 +20,7 @@ from plumtree_quic import (
     NotAllowed,
     NotCovered,
 )
-from plumtree_quic.admin import failed_jobs, permissions
+from plumtree_quic.admin import permissions
 from plumtree_quic.admin.control_client import send_request, socket_path
 from plumtree_quic.cli import main
 from plumtree_quic.messages.delays import DUE_HEADER
@@ -283,7 +283,7 @@ async def test_command_reports_the_jobs_that_it_cannot_show(pki, tmp_path, comma
 async def test_replies_are_limited(pki, tmp_path, client, monkeypatch, instance):
     async with declaring(pki, tmp_path, instance=instance) as node:
         await publish(node, 50)
-        monkeypatch.setattr(failed_jobs, "MAX_REPLY_BYTES", 1_000)
+        monkeypatch.setattr("plumtree_quic.admin.jobs.MAX_REPLY_BYTES", 1_000)
         for call in (client.pending("g"), client.read_jobs("g", await pending_ids(node))):
             with pytest.raises(MessageTooLarge, match="fewer jobs"):
                 await call

@@ -15,7 +15,7 @@ from plumtree_quic.admin.control_client import send_request, socket_path
 from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.admin.socket_directory import StateDirInUse
 from plumtree_quic.admin.unix_server import start_unix_server
-from plumtree_quic.node.node import lifecycle_of
+from plumtree_quic.node.node import runtime_of
 from plumtree_quic.runtime.state_dir import StateDir
 from tests.rigs import nodes
 from tests.rigs.waiting import until
@@ -119,7 +119,7 @@ async def test_restored_instance_keeps_its_directory_to_itself(pki, state, only_
             shutil.rmtree(state)
         await until(lambda: logged(caplog, "WARNING"))
         async with nodes.node(pki, instance="two", state_dir=state) as two, serving(two, state):
-            assert lifecycle_of(two).state_dir_path == state / "worker-2"
+            assert runtime_of(two).state_dir_path == state / "worker-2"
 
 
 async def test_instance_leaves_a_directory_that_another_has_locked(pki, state, caplog):

@@ -62,7 +62,7 @@ class Api:
         self.seen.append(GAP)
 
     def signal_gap(self):
-        self.node._lifecycle.subscribers.on_stall(86_400.0)
+        self.node._runtime.subscribers.on_stall(86_400.0)
 
     def subscription_count(self):
         return len(list(inside.subscriptions(self.node)))

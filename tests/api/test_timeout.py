@@ -133,7 +133,7 @@ async def test_shutdown_and_timeout_report_a_call_once(work, timeout, reason):
         async with net.node("w", delegate=delegate) as node:
             node.subscriber("orders", work, timeout=timeout, own=True)
             await node.broadcast(b"", "orders")
-            (subscriber,) = node._lifecycle.subscribers._subscribers
+            (subscriber,) = node._runtime.subscribers._subscribers
         assert (delegate.counts, subscriber.is_busy) == ({reason: 1}, False)
 
 

@@ -54,7 +54,7 @@ async def host(request, pki, tmp_path, monkeypatch):
 
         async def subscribe(function, **options):
             owner.subscriber("orders", function, own=True, **options)
-            await until(lambda: list(node._lifecycle.parts.delivery.subscriptions))
+            await until(lambda: list(node._runtime.parts.delivery.subscriptions))
 
         yield node, subscribe
 
@@ -89,7 +89,7 @@ async def test_invalid_payload_is_acknowledged_without_other_options(host):
 
     await subscribe(handle, ack="manual", name="jobs")
     await node.broadcast_many([b"{", b"2"], "orders")
-    (catch_up,) = node._lifecycle.parts.delivery.subscriptions.catch_ups
+    (catch_up,) = node._runtime.parts.delivery.subscriptions.catch_ups
     await until(lambda: handled == [2] and list(catch_up.unacked.delivered_at) == [2])
 
 
@@ -156,7 +156,7 @@ async def test_on_gap_never_overlaps_a_call():
         a.subscriber("orders", handle, own=True, concurrency=2, on_gap=on_gap)
         await a.broadcast_many([b""] * 2, "orders")
         await asyncio.sleep(0.5)
-        a._lifecycle.subscribers.signal_gap()
+        a._runtime.subscribers.signal_gap()
         await a.broadcast(b"", "orders")
         await asyncio.sleep(5.0)
         assert events == ["start", "start", "end", "end", "gap", "start", "end"]

@@ -14,7 +14,7 @@ from plumtree_quic.admin.peercred import PeerUser
 from plumtree_quic.api.subscribe import MAX_SUBSCRIPTION_BYTES, MAX_SUBSCRIPTION_MESSAGES
 from plumtree_quic.client.protocol import subscription_queue
 from plumtree_quic.client.protocol.frames import FrameReader, client_socket_path, pack
-from plumtree_quic.node.node import lifecycle_of
+from plumtree_quic.node.node import runtime_of
 from plumtree_quic.pubsub.delivery import Delivery
 from tests.rigs import inside, nodes
 from tests.rigs.clients import read
@@ -162,7 +162,7 @@ async def test_stop_leaves_each_message_with_the_client_or_in_the_buffer(node, t
     count = 3_000
     await node.broadcast_many([bytes(1_000)] * count)
     await until(lambda: count / 2 < subscription.pending < count - 200)
-    state = lifecycle_of(node).state
+    state = runtime_of(node).state
     assert state.are_clients_busy()
     state.stop_clients()
     writer.transport.resume_reading()
@@ -179,7 +179,7 @@ async def test_stop_leaves_each_message_with_the_client_or_in_the_buffer(node, t
 
 async def test_message_that_arrives_after_the_stop_stays_in_the_buffer(node, tmp_path):
     async with AsyncClient(tmp_path) as client, client.subscribe("rows") as rows:
-        lifecycle_of(node).state.stop_clients()
+        runtime_of(node).state.stop_clients()
         await node.broadcast(b"late", "rows")
         await until(lambda: client._connection._session.is_leaving and backlog_of(node))
         assert not rows.pending

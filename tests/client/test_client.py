@@ -24,8 +24,8 @@ from plumtree_quic import (
 )
 from plumtree_quic.admin import client_sessions
 from plumtree_quic.admin.control_server import ControlServer
+from plumtree_quic.client.transport.client_io import ClientIO
 from plumtree_quic.client.transport.connection import Connection
-from plumtree_quic.client.transport.driver import ClientDriver
 from plumtree_quic.config.patterns import Topic
 from plumtree_quic.proto.flow.coverage import CoverageQueries
 from tests.rigs import inside, nodes
@@ -665,18 +665,18 @@ async def test_inherited_subscription_stays_closed_in_a_child(node, tmp_path):
 async def test_reconnecting_client_keeps_retrying_after_permission_errors(
     pki, tmp_path, monkeypatch
 ):
-    attempts, connect = [], ClientDriver.connect
+    attempts, connect = [], ClientIO.connect
 
-    def connect_late(driver, session):
+    def connect_late(io, session):
         attempts.append(session)
         if len(attempts) < 7:  # about a second, far longer than a new client would retry
             raise PermissionError(errno.EACCES, "Permission denied")
-        connect(driver, session)
+        connect(io, session)
 
     async with AsyncClient(tmp_path, timeout=WAIT_S) as client:
         async with serving(pki, tmp_path):
             await client.members()
-        monkeypatch.setattr(ClientDriver, "connect", connect_late)
+        monkeypatch.setattr(ClientIO, "connect", connect_late)
         async with serving(pki, tmp_path):
             assert await client.members()
     assert len(attempts) == 7

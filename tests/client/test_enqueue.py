@@ -154,9 +154,9 @@ async def test_unsent_job_moves_from_a_leaving_node_to_its_successor(pki, tmp_pa
             await control.start()
             await client.members()
             call = asyncio.create_task(ORDERS.enqueue(client, "tea", timeout=None))
-            await until(lambda: node._lifecycle.enqueuer()._queues)
+            await until(lambda: node._runtime.enqueuer()._queues)
             control.leave_asked.set()
-        await until(lambda: any(each.is_leaving for each in client._connection.driver.sockets))
+        await until(lambda: any(each.is_leaving for each in client._connection.io.sockets))
         await control.close()
         async with serving(pki, tmp_path) as node, keeper_of(pki, node) as keeper:
             job_id = await call

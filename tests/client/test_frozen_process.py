@@ -13,7 +13,7 @@ FAILOVER = """
 import logging, os, signal, subprocess, sys, threading
 from plumtree_quic import Client
 from plumtree_quic.client.protocol import liveness
-from plumtree_quic.client.transport import driver
+from plumtree_quic.client.transport import client_io
 
 logging.disable()
 os.chdir(sys.argv[1])
@@ -27,7 +27,7 @@ try:
         try:
             signal.alarm(25)
             liveness._STEPS = tuple((0.05, step) for _, step in liveness._STEPS)
-            driver.PING_AFTER_S = 0.05
+            client_io.PING_AFTER_S = 0.05
             gaps = threading.Semaphore(0)
             client.subscriber("news", print, on_gap=gaps.release)
             gaps.acquire()  # a subscriber starts with a gap

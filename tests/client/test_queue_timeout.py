@@ -40,4 +40,4 @@ async def test_only_a_queued_request_times_out(queue_size, expected, pki, tmp_pa
         errors += await asyncio.to_thread(client_errors)
         assert [type(error) for error in errors] == [expected] * 8
         assert {isinstance(error, TimedOut) for error in errors} == {bool(queue_size)}
-        assert node._lifecycle.rpc.requests.stats.snapshot()["work"].failed["busy"] == 8
+        assert node._runtime.rpc.requests.stats.snapshot()["work"].failed["busy"] == 8

@@ -63,7 +63,7 @@ async def worker(pki, node):
 
 
 def waiting_count(node):
-    return node._lifecycle.broadcaster.stall._waiting
+    return node._runtime.broadcaster.stall._waiting
 
 
 def start(client, numbers, topic="orders", size=0, timeout=WAIT_S):

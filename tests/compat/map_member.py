@@ -35,7 +35,8 @@ async def main(name: str, map_name: str) -> None:
     async with Node(quic, PlumtreeConfig.lan(), **options) as node:
         shared = node.shared_map(map_name)
         await shared.ready()
-        sync = node._lifecycle.maps.by_name[map_name]
+        runtime = getattr(node, "_runtime", None) or node._lifecycle  # in the last release
+        sync = runtime.maps.by_name[map_name]
         copy = sync.copy
         print("at", node.address, flush=True)
         while line := (await lines.readline()).decode().split():

@@ -35,10 +35,9 @@ def record_frames(path: Path) -> None:
 
 
 def ignore(node: Node, name: str) -> None:
-    admission, kinds = (
-        node._lifecycle.parts.driver.admission,
-        ("Gossip", "Chunk", "IHave", "Repair"),
-    )
+    runtime = getattr(node, "_runtime", None) or node._lifecycle  # in the last release
+    admission = runtime.parts.driver.admission
+    kinds = ("Gossip", "Chunk", "IHave", "Repair")
     admit = admission.admit_frame
     admission.admit_frame = lambda link, peer, frame, now: (
         () if peer.name == name and type(frame).__name__ in kinds else admit(link, peer, frame, now)

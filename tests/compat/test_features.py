@@ -16,7 +16,7 @@ from plumtree_quic.messages.direct import Direct, DirectKind
 from plumtree_quic.node.application import ApplicationStatus
 from plumtree_quic.proto.effects import Shed
 from plumtree_quic.queues.protocol.replica import horizon, page_size
-from plumtree_quic.queues.protocol.replica.peer import Peer
+from plumtree_quic.queues.protocol.replica.peer import PeerReplica
 from plumtree_quic.wire.groups import pack_report
 from tests.compat.conftest import HERE
 from tests.compat.group_member import TOPICS
@@ -226,7 +226,7 @@ async def test_upgraded_keepers_serve_a_released_replica(mixed, released):
 @pytest.mark.parametrize("durable", [False, None], ids=["plain", "default"])
 async def test_released_replica_gets_barriers_and_spares(mixed, released, monkeypatch, durable):
     monkeypatch.setattr(horizon, "TIMEOUT_S", 0.0)
-    reports = record_results(monkeypatch, Peer, "start_report")
+    reports = record_results(monkeypatch, PeerReplica, "start_report")
     handled = []
     web = await mixed.run(mixed.node("web"))
     first = await mixed.run(add_replica(mixed.node("replica-a", web), handled, durable=durable))
@@ -235,7 +235,7 @@ async def test_released_replica_gets_barriers_and_spares(mixed, released, monkey
     sending, resume = await stall_large_message(web, b"1".ljust(200_000), "orders")
     await web.broadcast(b"2", "orders", headers=KEY)
     second = await mixed.spawn(released, "group_member.py", "replica-b", web.address)
-    (group,) = first._lifecycle.groups
+    (group,) = first._runtime.queues
 
     def is_overdue():
         return any(each.horizon.barriers for each in group.replica.peers.values())
@@ -262,7 +262,7 @@ async def test_released_replica_gets_large_pages(mixed, released, monkeypatch):
     monkeypatch.setattr(page_size, "LONG_PATH_RTT_S", 1e-9)
     monkeypatch.setattr(page_size, "TARGET_S", 1e6)
     monkeypatch.setattr(page_size, "MAX_TARGET_S", 1e6)
-    reports = record_results(monkeypatch, Peer, "start_report")
+    reports = record_results(monkeypatch, PeerReplica, "start_report")
     web = await mixed.run(mixed.node("web"))
     first = mixed.node("replica-a", web)
     worker = Worker(
@@ -307,7 +307,7 @@ async def test_publisher_learns_of_a_stopped_group_through_a_released_seed(mixed
     bystander = await mixed.run(mixed.node("reader", seed))
     async with add_replica(mixed.node("replica-a", seed), [], durable=True) as replica:
         await replica.ready(WAIT_S)
-        await until(lambda: bystander._lifecycle.groups.discovery._notices)
+        await until(lambda: bystander._runtime.queues.discovery._notices)
     with pytest.raises(NotCovered, match="1 of group 'billing'"):  # noqa: PT012
         async with mixed.node("web", seed) as web:
             await web.ready(WAIT_S)

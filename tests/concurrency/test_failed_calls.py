@@ -183,7 +183,7 @@ async def test_task_that_is_canceled_while_it_waits_to_retry(images, pki, monkey
         node.subscriber("images", failing(images, style), group="g", retries=1)
         await node.broadcast(b"1", "images")
         await until(lambda: node.stats()["calls_retried"])
-        (group,) = node._lifecycle.groups
+        (group,) = node._runtime.queues
         group.pool.is_stopped = True  # or the replica would take the message again
         group.cancel_calls(())
         await freed(images, 1)

@@ -79,7 +79,7 @@ async def deliver(pki, log, fault=interrupt, **options):
 
     try:
         async with node:
-            stats = node._lifecycle.running().status.stats
+            stats = node._runtime.running().status.stats
             await node.broadcast_many([b"first", b"second"], "orders")
             await until(lambda: log)
     finally:
@@ -310,7 +310,7 @@ def test_interrupted_on_gap_is_called_again(pki):
     async def main():
         async with nodes.node(pki, "a") as node:
             node.subscriber("orders", lambda _: None, on_gap=reload)
-            node._lifecycle.subscribers.signal_gap()
+            node._runtime.subscribers.signal_gap()
             await until(lambda: log)
             assert node.stats()["delegate_errors"] == 0
 

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from plumtree_quic.admin.failed_instances import InstanceJobs
+from plumtree_quic.admin.instance_jobs import InstanceJobs
 from plumtree_quic.cli import main
 from plumtree_quic.instance_dirs import MARKER_FILE
 from tests.rigs import inside

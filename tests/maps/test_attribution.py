@@ -60,7 +60,7 @@ async def test_denied_writer_cannot_write_through_another_copy(tmp_path, is_rest
         assert "'key'" not in nodes.problems("b")
         assert caplog.text.count(f"key 'key' by {nodes['w'].id}") == 1
         assert inside.map_stats(nodes["b"])[0].refused["rejected"] == 1
-        assert not nodes["b"]._lifecycle.maps.by_name[NAME].planner.has_diverged
+        assert not nodes["b"]._runtime.maps.by_name[NAME].planner.has_diverged
         nodes.set_policy("b", ALLOW_ALL)
         await asyncio.sleep(65.0)
         assert (strict["key"], nodes.problems("b")) == (b"off", "")
@@ -123,8 +123,8 @@ async def test_removed_reader_gets_no_new_value_from_a_copy_with_an_older_policy
         await asyncio.sleep(200.0)
         assert removed == {"key": b"old"}
         assert "was refused entries whose" in nodes.problems("x")
-        assert not nodes["x"]._lifecycle.maps.by_name[NAME].planner.has_diverged
-        respond = nodes["a"]._lifecycle.maps.by_name[NAME].respond
+        assert not nodes["x"]._runtime.maps.by_name[NAME].planner.has_diverged
+        respond = nodes["a"]._runtime.maps.by_name[NAME].respond
         assert b"new" not in respond(nodes["x"].id, bytes(2_056) + b"\xff")
         assert b"new" in respond(nodes["w"].id, bytes(2_056) + b"\xff")
 
@@ -180,7 +180,7 @@ async def test_entries_become_public_only_when_they_are_written_again(tmp_path):
 
 def count_fetched(nodes, name):
     """Return a list that gets the key of each entry that the node fetches from now on."""
-    comparisons, keys = nodes[name]._lifecycle.maps.by_name[NAME].comparisons, []
+    comparisons, keys = nodes[name]._runtime.maps.by_name[NAME].comparisons, []
     checks = comparisons._checks
 
     class Counting:

@@ -269,7 +269,7 @@ async def test_private_map_is_not_shown_to_a_non_reader(tmp_path):
             c.shared_map("pay.limits")
         request = OutgoingRequest("map:pay.limits", bytes(2_056), b"", 5.0)
         with pytest.raises(NotAllowed):
-            await c._lifecycle.rpc.requests.request(a.id, request)
+            await c._runtime.rpc.requests.request(a.id, request)
 
 
 @pytest.mark.parametrize(
@@ -281,7 +281,7 @@ async def test_malformed_changes_and_replies_mislead_nobody(reply):
     async with cluster(3) as net:
         a, b, c = net
         await a.shared_map("flags").put("key", b"on")
-        b._lifecycle.rpc.handlers.add_builtins(
+        b._runtime.rpc.handlers.add_builtins(
             {"map:flags": Builtin(lambda _: True, lambda *_: reply)}
         )
         await asyncio.sleep(1.0)

@@ -8,7 +8,7 @@ import attrs
 import pytest
 
 from plumtree_quic import ConfigError, NodeId, PlumtreeConfig, Policy
-from plumtree_quic.maps.protocol.planner import MAX_PAUSE_S, Copies, Planner
+from plumtree_quic.maps.protocol.planner import MAX_PAUSE_S, OtherCopies, Planner
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.map_fleet import fleet_of
@@ -48,7 +48,7 @@ async def test_copies_that_are_linked_only_to_each_other_are_repaired(
         copies = [node.shared_map("flags") for node in sorted(pair, key=seniority)]
         await asyncio.sleep(100.0)
         if does_senior_reject:
-            comparisons = min(pair, key=seniority)._lifecycle.maps.by_name["flags"].comparisons
+            comparisons = min(pair, key=seniority)._runtime.maps.by_name["flags"].comparisons
             comparisons._checks = attrs.evolve(comparisons._checks, validate=lambda _: False)
         copy = inside.map_copies(writer)["flags"]
         copy.state.write({"key": b"off"}, copy.wall_us())  # as if the broadcast were lost
@@ -60,7 +60,7 @@ async def test_copies_that_are_linked_only_to_each_other_are_repaired(
 @pytest.mark.parametrize("has_linked_senior", [True, False])
 def test_only_the_senior_of_linked_readers_dials_regularly(has_linked_senior):
     planner = Planner(Random(0), 0.0)
-    copies = Copies([WRITER], [READER], {READER}, has_linked_senior=has_linked_senior)
+    copies = OtherCopies([WRITER], [READER], {READER}, has_linked_senior=has_linked_senior)
     asked_at = {WRITER: [], READER: [], None: []}
     now = 0.0
     while now < 600.0:

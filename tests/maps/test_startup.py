@@ -77,9 +77,9 @@ async def test_overflow_during_the_wait_is_reported_once_the_map_has_loaded(capl
 
         node.subscriber("orders", recorder(flags, seen), on_gap=on_gap)
         await node.start()
-        node._lifecycle.subscribers._subscribers[-1].subscription._buffer.max_items = 2
+        node._runtime.subscribers._subscribers[-1].subscription._buffer.max_items = 2
         await asyncio.sleep(2.0)
-        node._lifecycle.subscribers.on_stall(3_600.0)
+        node._runtime.subscribers.on_stall(3_600.0)
         await peer.broadcast_many([b"1", b"2", b"3"], "orders")
         await asyncio.sleep(1.0)
         await peer.shared_map("flags").ready()
@@ -136,7 +136,7 @@ async def test_waiting_replica_does_not_hold_up_its_group(is_loaded):
         started_at = time.monotonic()
         await node.leave()
         assert time.monotonic() - started_at < 1.0
-        assert not any(node._lifecycle.groups.stats().values())
+        assert not any(node._runtime.queues.stats().values())
 
 
 @pytest.mark.slow

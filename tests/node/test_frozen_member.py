@@ -11,7 +11,7 @@ from plumtree_quic import MemoryStore
 from plumtree_quic.maps.comparisons import REQUEST_TIMEOUT_S
 from plumtree_quic.proto.flow.coverage import MAX_OPEN_QUERIES
 from plumtree_quic.proto.flow.shared_queries import QUERY_TIMEOUT_S
-from plumtree_quic.queues.protocol.job_store.kept_group import CALL_TIMEOUT_S
+from plumtree_quic.queues.protocol.job_store.offer_planner import CALL_TIMEOUT_S
 from plumtree_quic.testing import cluster
 from tests.rigs.private import policy_text, virtual
 

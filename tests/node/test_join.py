@@ -129,7 +129,7 @@ async def test_early_broadcasts_survive_a_clock_that_went_back(pki, monkeypatch)
             await a.ready()
             epoch = inside.signer(a).epoch
         again = node(pki, "a", seeds=[b.address])
-        monkeypatch.setattr(again._lifecycle, "_new_epoch", lambda _recovered: epoch - 3_600_000)
+        monkeypatch.setattr(again._runtime, "_new_epoch", lambda _recovered: epoch - 3_600_000)
         async with b.subscribe() as messages, again:
             receipt = await again.broadcast(b"early")
             by_id, blocking = {receipt.id: "early"}, BlockingReceipt(receipt, None)

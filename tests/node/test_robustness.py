@@ -537,7 +537,7 @@ async def test_node_with_a_clock_set_back_advances_and_saves_its_epoch(
             await a.wait_for_peers(1)
             epoch = inside.signer(a).epoch
         again = node(pki, "a", state_dir=tmp_path, instance=instance)
-        monkeypatch.setattr(again._lifecycle, "_new_epoch", lambda _recovered: epoch - 3_600_000)
+        monkeypatch.setattr(again._runtime, "_new_epoch", lambda _recovered: epoch - 3_600_000)
         async with again, b.subscribe() as messages:
             await joined(b, again)
             receipt = await again.broadcast(b"after")
@@ -718,7 +718,7 @@ async def test_failing_periodic_check_does_not_stop_later_checks(pki, monkeypatc
         raise RuntimeError("counters cannot be read")
 
     monkeypatch.setattr(NodeStatus, "report_losses", fail)
-    monkeypatch.setattr(a._lifecycle, "_reload_files", lambda: checks.append("files"))
+    monkeypatch.setattr(a._runtime, "_reload_files", lambda: checks.append("files"))
     async with a:
         await until(lambda: len(checks) >= 4)
     assert checks[:4] == ["losses", "files"] * 2

@@ -431,7 +431,7 @@ async def test_expiry_is_reported_once_renewal_is_overdue(
         "a", not_before=not_after - datetime.timedelta(seconds=lifetime_s), not_after=not_after
     )
     async with running(*site.nodes()) as (a,):
-        a._lifecycle._reload_files()
+        a._runtime._reload_files()
         assert bool(site.watches["a"].of("cert.expiring")) == reported
 
 

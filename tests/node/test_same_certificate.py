@@ -62,7 +62,7 @@ async def test_periodic_check_that_is_due_during_a_conflict_logs_no_error(pki, c
     monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0)
     first = node(pki, "a")
     await first.start()
-    first._lifecycle.on_superseded(Superseded(epoch=1))
+    first._runtime.on_superseded(Superseded(epoch=1))
     error = await stopped(first)
     assert error_lines(caplog) == [str(error)]
 

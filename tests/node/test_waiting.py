@@ -13,7 +13,7 @@ import pytest
 
 from plumtree_quic import MemoryStore, PlumtreeConfig
 from plumtree_quic.driver.driver import Driver
-from plumtree_quic.queues.protocol.job_store.kept_group import MAX_REFUSED_PAUSE_S
+from plumtree_quic.queues.protocol.job_store.offer_planner import MAX_REFUSED_PAUSE_S
 from plumtree_quic.queues.protocol.replica import witnesses
 from plumtree_quic.queues.replica.parcels import Parcels
 from plumtree_quic.testing import cluster
@@ -194,9 +194,7 @@ async def test_waiting_nodes_fire_few_timers(state, private, monkeypatch):  # no
             patch.setattr(asyncio.TimerHandle, "_run", run)
             await asyncio.sleep(MEASURE_S)
         assert all([call.cancel() for call in calls])  # noqa: C419
-        names = [
-            name for name, node in net._harness.nodes.items() if node._lifecycle.state.is_live()
-        ]
+        names = [name for name, node in net._harness.nodes.items() if node._runtime.state.is_live()]
         for name in names:
             net.crash(name)
     assert -0.5 < len(fired) / MEASURE_S - len(names) <= MAX_TIMERS[state]

@@ -5,8 +5,8 @@ import pytest
 from plumtree_quic.ids import MessageId, NodeId
 from plumtree_quic.observe.callback_health import (
     MIN_CONSECUTIVE_ERRORS,
-    CallbackIssue,
     CallbackMonitor,
+    HealthIssue,
     describe_stuck_calls,
 )
 from plumtree_quic.observe.windows import WINDOW_S
@@ -18,7 +18,7 @@ def test_repeated_errors_are_reported_until_a_success_or_idle_window():
         monitor.record_error(KeyError("tea"), now)
     assert monitor.check(now) is None
     monitor.record_error(ValueError("tea"), now)
-    assert monitor.check(now) == CallbackIssue("f", "ValueError")
+    assert monitor.check(now) == HealthIssue("f", "ValueError")
     assert monitor.check(now + WINDOW_S + 1) is None
     monitor.record_success()
     assert monitor.check(now) is None
@@ -28,10 +28,10 @@ def test_longest_block_of_the_last_minute_is_reported():
     monitor = CallbackMonitor("f")
     monitor.record_blocked(2.0, 10.0)
     monitor.record_blocked(1.0, 20.0)
-    assert monitor.check(30.0) == CallbackIssue("f", blocked_s=2.0)
+    assert monitor.check(30.0) == HealthIssue("f", blocked_s=2.0)
     assert monitor.check(10.0 + WINDOW_S + 1) is None
     monitor.record_blocked(1.0, 100.0)
-    assert monitor.check(100.0) == CallbackIssue("f", blocked_s=1.0)
+    assert monitor.check(100.0) == HealthIssue("f", blocked_s=1.0)
 
 
 @pytest.mark.parametrize(("has_backlog", "limit_s"), [(True, 30.0), (False, 600.0)])

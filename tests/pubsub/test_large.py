@@ -136,7 +136,7 @@ async def test_member_that_lacks_a_chunk_does_not_count_toward_coverage(pki):
         await wait_for_chunks(c, 3)
         chunk_count = MIB // CHUNK_BYTES
         receipt = Receipt(
-            MessageId(a.id, inside.signer(a).epoch, 1), chunk_count, a._lifecycle.state.driver
+            MessageId(a.id, inside.signer(a).epoch, 1), chunk_count, a._runtime.state.driver
         )
         with pytest.raises(NotCovered) as caught:
             await receipt.covered(1, timeout=0.3)

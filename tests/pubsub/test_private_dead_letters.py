@@ -168,15 +168,15 @@ async def test_headers_identify_the_audience_of_a_message_or_a_forwarded_letter(
         await change(policy, policy_text("bcd"))
         await a.broadcast(b"new", "pay.new")
         readers = [
-            b.subscribe("pay.archive"),
+            b.subscribe("pay.reader"),
             d.subscribe("pay.failed"),
-            d.subscribe("pay.archive"),
+            d.subscribe("pay.reader"),
         ]
         for message in await take_all(messages):
             headers = dead_letter_headers(message, "Error")
             await b.broadcast(message.payload, "pay.failed", headers=headers)
         for letter in await take_all(letters):
-            await c.broadcast(letter.payload, "pay.archive", headers=letter.headers)
+            await c.broadcast(letter.payload, "pay.reader", headers=letter.headers)
         assert list(map(set, await received(readers))) == [{payload, b"new"}, {b"new"}, {b"new"}]
 
 

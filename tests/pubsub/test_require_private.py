@@ -151,7 +151,7 @@ async def test_join_buffer_is_encrypted_despite_a_reload(path):
         await node.broadcast(b"card", "pay.eu")
         own_path.write_text(ALLOW_ALL)
         await asyncio.sleep(2.5)
-        assert node._lifecycle.broadcaster.join_buffer.pending == 1
+        assert node._runtime.broadcaster.join_buffer.pending == 1
         partition.heal()
         assert payloads(await take_all(reader, 10)) == [b"card"]
         assert node.stats()["topic_keys_created"] == 1

@@ -57,7 +57,7 @@ async def test_groups_do_no_work_for_other_topics_but_count_them_as_done(options
         await send(web, "t.0", range(1, 31))
         await asyncio.sleep(3)
         assert (len(deliveries), len(workers[0].handled)) == (30, 31)
-        for group in node._lifecycle.groups:
+        for group in node._runtime.queues:
             assert group.replica.backlog.streams[stream_of(web)].done.ranges() == [(1, 31)]
 
 

@@ -19,7 +19,7 @@ def kill(victim):
     driver.closed = True
     driver._socket.close()
     driver._timer.close()
-    victim._lifecycle.state.tasks[0].cancel()
+    victim._runtime.state.tasks[0].cancel()
 
 
 async def leave(member):

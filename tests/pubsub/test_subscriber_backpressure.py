@@ -309,7 +309,7 @@ def test_subscriber_that_resumed_from_the_store_slows_its_publisher():
         await publish(script, 1)  # is stored for the next process
         await stopping
         writer = await start(net, "writer", "rows", worker.handle, store=store)
-        assert writer._lifecycle.parts.delivery.subscriptions.catch_ups
+        assert writer._runtime.parts.delivery.subscriptions.catch_ups
         worker.count = 0
         await publish(script, 3_000, payload=bytes(10_000), batch=1)
         assert await worker.finish() == 3_000

@@ -498,7 +498,7 @@ async def test_subscriber_recognizes_its_calls_without_listing_them(concurrency,
         worker.subscriber("refunds", hold)
         await web.broadcast_many([b""] * concurrency, "orders")
         await asyncio.sleep(1)
-        own, other = worker._lifecycle.subscribers._subscribers[-2:]
+        own, other = worker._runtime.subscribers._subscribers[-2:]
         with monkeypatch.context() as patch:
             patch.delattr(type(own), "calls")
             reader = own.subscription._buffer.watcher

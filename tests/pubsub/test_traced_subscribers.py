@@ -199,7 +199,7 @@ async def test_deliver_spans_leave_room_for_subscribers_and_handlers(traced, mon
     monkeypatch.setattr(spans, "MAX_SPANS_PER_SECOND", 5)
     async with cluster(2) as net:
         a, b = net
-        b._lifecycle._spans._clock = lambda: 1.0
+        b._runtime._spans._clock = lambda: 1.0
 
         async def bill(_):
             return b""

@@ -228,7 +228,7 @@ async def test_gaps_are_not_counted_as_abandoned_messages():
     async with cluster(1) as net:
         async with worker(net, ignore, order="fifo", on_gap=reload) as (node, losses):
             is_hanging = True
-            (subscriber,) = node._lifecycle.subscribers._subscribers
+            (subscriber,) = node._runtime.subscribers._subscribers
             subscriber.subscription.put_all([Gap(net[0].id, 1, seq, seq) for seq in (7, 9)])
         assert losses == {}
 
@@ -238,7 +238,7 @@ async def test_gaps_are_not_counted_as_abandoned_messages():
 async def test_message_is_reported_when_all_tasks_are_canceled(function, concurrency):
     async with cluster(1) as net:
         async with worker(net, function, retries=100, concurrency=concurrency) as (node, losses):
-            (subscriber,) = node._lifecycle.subscribers._subscribers
+            (subscriber,) = node._runtime.subscribers._subscribers
             for task in [*(each.task for each in subscriber.tasks), *subscriber.pool.tasks]:
                 task.cancel()
             await asyncio.sleep(3.0)
@@ -259,7 +259,7 @@ async def test_failure_in_a_thread_is_reported_after_its_task_was_canceled():
         node.subscriber("orders", save, own=True)
         await node.broadcast(b"", "orders")
         await until(has_started.is_set)
-        (subscriber,) = node._lifecycle.subscribers._subscribers
+        (subscriber,) = node._runtime.subscribers._subscribers
         (reader := subscriber.tasks[0].task).cancel()
         await asyncio.wait([reader])
         may_fail.set()
@@ -283,7 +283,7 @@ async def test_bookmark_keeps_the_place_of_the_subscriber_that_is_furthest_behin
             node = net.node("worker", store=store, delegate=delegate)
             node.subscriber("orders", slow)
             node.subscriber("orders", quick)
-            subscriber, _ = node._lifecycle.subscribers._subscribers
+            subscriber, _ = node._runtime.subscribers._subscribers
             subscriber.options = attrs.evolve(subscriber.options, buffer=4)
             async with node:
                 await asyncio.sleep((2.0, 2.0, 60.0)[run])

@@ -346,7 +346,7 @@ async def test_delay_must_end_before_the_certificate_does(monkeypatch):
         await asyncio.sleep(400)
         with pytest.raises(ConfigError, match="certificate expires"):
             await LOCAL.enqueue(api, "job", delay=3 * DAY_S - 3_900)
-        api._lifecycle._clock_offset_s += 2.9 * DAY_S
+        api._runtime._clock_offset_s += 2.9 * DAY_S
         await LOCAL.enqueue(api, "job", delay=23 * 3_600)
         with pytest.raises(ConfigError, match="at most 23 hours"):
             await LOCAL.enqueue(api, "job", delay=23 * 3_600 + 10)

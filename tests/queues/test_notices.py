@@ -7,7 +7,7 @@ import pytest
 from plumtree_quic import ConfigError, HandlerBusy, MemoryStore, PlumtreeConfig
 from plumtree_quic.driver.clocks import wall_ms
 from plumtree_quic.messages.builtin_names import NOTICE_HANDLER
-from plumtree_quic.messages.keepers import Shape
+from plumtree_quic.messages.job_stores import Shape
 from plumtree_quic.queues import notices
 from plumtree_quic.queues.protocol.job_store import directory, lifetime, notice_table
 from plumtree_quic.rpc.requests import OutgoingRequest
@@ -38,7 +38,7 @@ async def begin_outage(shop, **options):
 
 
 def held_by(node):
-    return node._lifecycle.groups.discovery._notices._table.current()
+    return node._runtime.queues.discovery._notices._table.current()
 
 
 def sign(node, handler, subject, *, signer=None):
@@ -55,7 +55,7 @@ def sign(node, handler, subject, *, signer=None):
 
 async def tell(sender, receiver, notice):
     request = OutgoingRequest(NOTICE_HANDLER, pack_notice(notice), b"", 5.0)
-    await sender._lifecycle.rpc.requests.request(receiver.id, request)
+    await sender._runtime.rpc.requests.request(receiver.id, request)
 
 
 @pytest.fixture
@@ -306,7 +306,7 @@ async def test_cluster_without_durable_groups_sends_no_notices(sent):
         await begin_outage(shop)
         web = await shop.open()
         await shop.publish(2, interval_s=1)
-        assert (sent, web._lifecycle.groups.discovery._notices) == ([], None)
+        assert (sent, web._runtime.queues.discovery._notices) == ([], None)
 
 
 @virtual
@@ -337,7 +337,7 @@ async def test_notice_reaches_a_peer_that_is_no_neighbor_of_its_informant(monkey
             monkeypatch.setattr(inside.core(node).overlay, "wants", lambda _: False)
         web = await Shop(net).open()
         await asyncio.sleep(notices.LASTING_LINK_S / 2)
-        assert web._lifecycle.groups.discovery._notices is None
+        assert web._runtime.queues.discovery._notices is None
         await asyncio.sleep(notices.LASTING_LINK_S)
         assert held_by(web) == held_by(net[0])
 
@@ -350,7 +350,7 @@ async def test_notice_follows_a_renewed_certificate_and_a_revoked_one_is_ignored
     async with site.node("seed") as seed:
         worker = Worker(site.node("billing", seeds=[seed.address]), durable=True)
         async with worker.node:
-            await until(lambda: seed._lifecycle.groups.discovery._notices and held_by(seed))
+            await until(lambda: seed._runtime.queues.discovery._notices and held_by(seed))
             (old,) = held_by(seed)
             old_certificate = (tmp_path / "billing.crt").read_bytes()
             site.ca.renew("billing")
@@ -424,7 +424,7 @@ async def test_replayed_version_yields_to_the_newer_one():
         (old,) = held_by(net[0])
         await begin_outage(shop, topic=["orders", "refunds"])
         (new,) = held_by(net[0])
-        net[0]._lifecycle.groups.discovery._notices._table._entries.clear()
+        net[0]._runtime.queues.discovery._notices._table._entries.clear()
         web = await shop.open()
         await tell(net[0], web, old)
         await shop.publish(2, interval_s=1)

@@ -21,13 +21,13 @@ def small_config(outbox_jobs=OUTBOX_JOBS, outbox_bytes=16 << 20, **settings):
 
 
 def keeper_of(node):
-    return node._lifecycle.groups.discovery.keeper
+    return node._runtime.queues.discovery.job_store
 
 
 def outbox_jobs(node):
     """Return the number of jobs in a node's outbox that are not declared."""
     keeper = keeper_of(node)
-    return keeper.holdings.outbox.pools.count if keeper else 0
+    return keeper.indexer.outbox.pools.count if keeper else 0
 
 
 def outbox_bytes(node):
@@ -102,5 +102,5 @@ async def services(policy=None, **settings):
             yield running
         finally:
             for node in running.nodes:  # a graceful stop would wait for the unfinished jobs
-                if node._lifecycle.state.loop is not None:
+                if node._runtime.state.loop is not None:
                     net.crash(node)

@@ -7,7 +7,7 @@ import plumtree_quic
 from plumtree_quic import Node
 from plumtree_quic.admin.control_client import is_running, socket_path
 from plumtree_quic.cli import main
-from plumtree_quic.messages.keepers import MAX_RANGES
+from plumtree_quic.messages.job_stores import MAX_RANGES
 from plumtree_quic.observe.losses import LOSSES
 from tests.compat.conftest import BASE_ENVIRON, HERE
 from tests.rigs import inside

@@ -105,7 +105,7 @@ class Vault(Shop):
 
 def record_of(node):
     """Return a keeper's `DeclaredGroup`."""
-    return node._lifecycle.groups.discovery.keeper.directory.declared["g"]
+    return node._runtime.queues.discovery.job_store.directory.declared["g"]
 
 
 def epoch_of(node):
@@ -115,4 +115,4 @@ def epoch_of(node):
 async def call(sender, receiver, handler, payload):
     """Call a built-in handler."""
     request = OutgoingRequest(handler, payload, b"", 5.0)
-    return await sender._lifecycle.rpc.requests.request(receiver.id, request)
+    return await sender._runtime.rpc.requests.request(receiver.id, request)

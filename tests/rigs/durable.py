@@ -6,9 +6,9 @@ from collections import Counter
 
 from plumtree_quic import MemoryStore, NotCovered, PlumtreeConfig, StorageConfig
 from plumtree_quic.messages.builtin_names import KEEP_PREFIX
-from plumtree_quic.messages.keepers import Offer
+from plumtree_quic.messages.job_stores import Offer
 from plumtree_quic.rpc.requests import OutgoingRequest
-from plumtree_quic.wire.keepers import pack_offer, read_answer
+from plumtree_quic.wire.job_stores import pack_offer, read_answer
 from tests.rigs import inside
 from tests.rigs.workers import Losses, Worker
 
@@ -150,4 +150,4 @@ async def offer(sender, worker, **fields):
     (handler,) = (name for name in worker.group.builtins if name.startswith(KEEP_PREFIX))
     payload = pack_offer(Offer(receiver_epoch=stream_of(worker.node)[1], **fields))
     request = OutgoingRequest(handler, payload, b"", 5.0)
-    return read_answer(await sender._lifecycle.rpc.requests.request(worker.node.id, request))
+    return read_answer(await sender._runtime.rpc.requests.request(worker.node.id, request))

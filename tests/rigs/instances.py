@@ -104,8 +104,8 @@ class Instances(Shop):
         directory = StateDir(self.directory(number), "test", cluster_name)
         while (lock_fd := directory.try_lock()) is None:
             await asyncio.sleep(0.01)
-        node._lifecycle.groups._root_dir = StateDir(self.root, "test", cluster_name)
-        node._lifecycle.state.slot = InstanceSlot(None, directory, None, lock_fd)
+        node._runtime.queues._root_dir = StateDir(self.root, "test", cluster_name)
+        node._runtime.state.slot = InstanceSlot(None, directory, None, lock_fd)
         if topics is not None:
             node.keep_for("g", topics=topics, replicas="/node/billing")
         await node.start()

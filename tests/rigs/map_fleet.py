@@ -43,7 +43,7 @@ class Fleet:
         self.copy(name).file = None  # a crash saves nothing more
         node = self.nodes.pop(name)
         del self.maps[name]
-        node._lifecycle.abort()
+        node._runtime.abort()
         await node.shutdown()
 
     async def agree(self, expected, timeout_s=HEALING_S):

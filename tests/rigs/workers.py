@@ -45,7 +45,7 @@ class Worker:
 
     @property
     def group(self):
-        return next(iter(self.node._lifecycle.groups))
+        return next(iter(self.node._runtime.queues))
 
     async def stop(self):
         await self.node.leave()

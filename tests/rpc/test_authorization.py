@@ -175,7 +175,7 @@ async def test_queued_request_moves_only_where_both_policies_allow_it(pki):
         return b"done"
 
     stolen, served = serve(impostor), serve(strict)
-    watchers = billing._lifecycle.rpc.handlers._handlers[CHARGE].watchers
+    watchers = billing._runtime.rpc.handlers._handlers[CHARGE].watchers
     async with running(api, web, billing, impostor, strict), asyncio.TaskGroup() as tasks:
         tasks.create_task(web.request(billing.id, b"", WAIT_S, handler=CHARGE))
         await until(lambda: billing.stats()["handlers_running"])

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from plumtree_quic.node.node import lifecycle_of
+from plumtree_quic.node.node import runtime_of
 from plumtree_quic.testing import cluster
 from tests.rigs.private import virtual
 
@@ -48,7 +48,7 @@ class Fleet:
         return failures
 
     def failures(self):
-        stats = lifecycle_of(self.web).rpc.requests.stats.snapshot()["price"]
+        stats = runtime_of(self.web).rpc.requests.stats.snapshot()["price"]
         return {reason: count for reason, count in stats.failed.items() if count}
 
 

@@ -16,7 +16,7 @@ from plumtree_quic.driver.direct.channel import LINGER_S
 from plumtree_quic.messages.direct import Direct, DirectKind
 from plumtree_quic.messages.keys import KeyRequest
 from plumtree_quic.net.link import ENDED_STATES, Link
-from plumtree_quic.node.node import lifecycle_of
+from plumtree_quic.node.node import runtime_of
 from plumtree_quic.proto.core import UNWANTED_LINK_S
 from plumtree_quic.proto.effects import Disconnect, Send, Shed
 from plumtree_quic.rpc.builtins import Builtin
@@ -107,7 +107,7 @@ class Scene:
         """Stop a node, and lose its closes."""
         self.lose_closes()
         self.nodes.remove(victim)
-        lifecycle_of(victim).abort()
+        runtime_of(victim).abort()
         await victim.shutdown()
 
     async def _work(self, request):

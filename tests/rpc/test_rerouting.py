@@ -88,7 +88,7 @@ def test_request_finds_the_only_member_that_another_caller_leaves_free(padding):
             assert waited_s < 0.2
         assert sum(server.stats()["requests_moved"] for server in busy)
         for server in shop.servers:  # a move is not a failure
-            assert not any(server._lifecycle.rpc.handlers.stats_by_name()["work"].failed.values())
+            assert not any(server._runtime.rpc.handlers.stats_by_name()["work"].failed.values())
 
     with_shop(test, servers=5)
 

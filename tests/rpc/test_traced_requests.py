@@ -46,7 +46,7 @@ def make_handler(traced, style="def"):
 def send_with_trace(caller, target, context):
     """Call "price" with a trace context that no tracer has checked."""
     request = OutgoingRequest("price", b"", b"", WAIT_S, context)
-    return caller._lifecycle.rpc.requests.request(target.id, request)
+    return caller._runtime.rpc.requests.request(target.id, request)
 
 
 @pytest.mark.parametrize("style", ["def", "async", "decorated"])
@@ -202,7 +202,7 @@ async def test_spans_of_running_and_queued_requests_end_when_the_caller_gives_up
 async def test_span_of_a_queued_request_ends_when_the_server_rejects_it(pki, traced):
     async with cluster(pki, "ab", tracer=traced.tracer) as (a, b):
         b.handler("price", lambda _: b"")
-        b._lifecycle.rpc.handlers.pause()
+        b._runtime.rpc.handlers.pause()
         call = asyncio.ensure_future(send_with_trace(a, b, wire.pack_trace(SAMPLED)))
         await until(lambda: b.stats()["handlers_waiting"])
         await b.shutdown()
@@ -216,14 +216,14 @@ async def test_caller_cannot_exceed_the_rate_limit_and_its_trace_continues(
     monkeypatch.setattr(spans, "MAX_SPANS_PER_SECOND", 2)
     async with cluster(pki, "ab", tracer=traced.tracer) as (a, b):
         b.handler("price", make_handler(traced))
-        b._lifecycle._spans._clock = lambda: 1.0
+        b._runtime._spans._clock = lambda: 1.0
         for _ in range(5):
             await send_with_trace(a, b, wire.pack_trace(SAMPLED))
         assert [len(traced.spans(name)) for name in ("price", "work")] == [2, 5]
         assert {span.context.trace_id for span in traced.spans()} == {int(SAMPLED[3:35], 16)}
         with traced.span("root"), pytest.raises(NoHandler):
             await b.request(a.id, b"", handler="price")
-        b._lifecycle._spans._clock = lambda: 2.0
+        b._runtime._spans._clock = lambda: 2.0
         await send_with_trace(a, b, wire.pack_trace(SAMPLED))
     left_out = [span.attributes.get("plumtree.spans_left_out") for span in traced.spans("price")]
     assert left_out == [None, None, 4]

@@ -23,15 +23,15 @@ from plumtree_quic.queues.adoption import adoption
 from plumtree_quic.queues.job_store.comparisons import Comparisons
 from plumtree_quic.queues.job_store.copies import Copies
 from plumtree_quic.queues.job_store.departure import Departure
-from plumtree_quic.queues.job_store.keeper import Keeper
+from plumtree_quic.queues.job_store.job_store import JobStore
 from plumtree_quic.queues.job_store.outbox import Outbox
 from plumtree_quic.queues.protocol.job_store.declared import DeclaredGroup
-from plumtree_quic.queues.protocol.job_store.kept_group import KeptGroup
 from plumtree_quic.queues.protocol.job_store.ledger import Ledger
+from plumtree_quic.queues.protocol.job_store.offer_planner import OfferPlanner
 from plumtree_quic.queues.protocol.replica import horizon, replica
 from plumtree_quic.queues.protocol.replica.backlog import Backlog, Parcel
 from plumtree_quic.queues.protocol.replica.horizon import Horizon
-from plumtree_quic.queues.protocol.replica.peer import Peer
+from plumtree_quic.queues.protocol.replica.peer import PeerReplica
 from plumtree_quic.queues.protocol.replica.retries import Retries
 from plumtree_quic.queues.protocol.replica.sleepers import Sleepers
 from plumtree_quic.queues.replica import group, parcels
@@ -85,7 +85,7 @@ MECHANISMS = {
         (parcels, "Parcel", parcel_without_keys),
         {*REPORTED_LOSS, "waits are bounded", "health returns"},
     ),
-    "new_reader": ((Peer, "has_declined", lambda *_: False), {"no loss"}),
+    "new_reader": ((PeerReplica, "has_declined", lambda *_: False), {"no loss"}),
     "large_in_transit": ((horizon, "Horizon", empty_horizon), {"FIFO order"}),
     "publish_while_draining": ((group, "FINAL_ERRORS", BaseException), REPORTED_LOSS),
     "down_for_days": ((Disk, "recover_outbox", outbox_without_rows), UNKEPT),
@@ -188,8 +188,8 @@ def test_unreadable_message_without_a_report_is_noticed(monkeypatch, impatient):
     ],
 )
 def test_keeper_that_does_not_offer_is_noticed(monkeypatch, impatient, name, invariant):
-    monkeypatch.setattr(KeptGroup, "next_due", lambda _: None)
-    monkeypatch.setattr(KeptGroup, "_barriers", lambda *_: ())
+    monkeypatch.setattr(OfferPlanner, "next_due", lambda _: None)
+    monkeypatch.setattr(OfferPlanner, "_barriers", lambda *_: ())
     assert invariant in run_scenario(name).invariants
 
 
@@ -249,7 +249,7 @@ def test_keeper_that_does_not_catch_up_after_a_hang_is_noticed(monkeypatch, impa
 
 
 def test_keepers_that_never_offer_their_jobs_are_noticed(monkeypatch, impatient):
-    monkeypatch.setattr(KeptGroup, "next_due", lambda _: None)
+    monkeypatch.setattr(OfferPlanner, "next_due", lambda _: None)
     invariants = run_scenario("every_disk_is_lost").invariants
     assert invariants >= {"confirmed jobs are kept", "keepers drain"}
 
@@ -268,20 +268,20 @@ def test_unbounded_outbox_and_retry_in_another_group_are_noticed(monkeypatch):
 
 
 def test_slow_keeper_without_barriers_is_noticed(monkeypatch):
-    call = Keeper._call
+    call = JobStore._call
 
     async def call_slowly(keeper, handler, process, member, offer, timeout_s):
         await asyncio.sleep(2.0 if offer.bundles else 0.0)
         return await call(keeper, handler, process, member, offer, timeout_s)
 
-    monkeypatch.setattr(Keeper, "_call", call_slowly)
+    monkeypatch.setattr(JobStore, "_call", call_slowly)
     monkeypatch.setattr(replica, "RECOVERY_S", 0.0)
-    monkeypatch.setattr(KeptGroup, "_barriers", lambda *_: ())
+    monkeypatch.setattr(OfferPlanner, "_barriers", lambda *_: ())
     assert "FIFO order" in run_scenario("all_replicas_stop").invariants
 
 
 def test_premature_accepted_by_is_noticed(monkeypatch):
-    monkeypatch.setattr(KeptGroup, "refusal", lambda *_: "")
+    monkeypatch.setattr(OfferPlanner, "refusal", lambda *_: "")
     assert run_scenario("all_replicas_stop").invariants == {"accepted_by is true"}
 
 
@@ -308,7 +308,7 @@ def test_alarm_about_a_sleeping_job_is_noticed(monkeypatch):
     health = Node.health
 
     def health_with_alarm(node):
-        groups = node._lifecycle.groups
+        groups = node._runtime.queues
         is_any_asleep = any(each.replica.backlog.asleep.entries for each in groups)
         return SimpleNamespace(reasons=("a job waits",)) if is_any_asleep else health(node)
 

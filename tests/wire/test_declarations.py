@@ -3,7 +3,7 @@
 import pytest
 
 from plumtree_quic import NodeId, wire
-from plumtree_quic.wire.keepers import declared_topics, pack_declarations
+from plumtree_quic.wire.job_stores import declared_topics, pack_declarations
 from plumtree_quic.wire.values import pack
 from tests.rigs.wire_examples import KEY_A
 from tests.wire.test_sealed import KEYS, LARGEST_HEADER

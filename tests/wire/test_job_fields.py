@@ -15,16 +15,16 @@ from plumtree_quic.errors import WireError
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.copies import RecordPage, RecordRow
 from plumtree_quic.messages.groups import Report
-from plumtree_quic.messages.keepers import (
+from plumtree_quic.messages.job_stores import (
     MAX_AWAITED_GROUPS,
     MAX_RETRIES,
     Age,
     Declaration,
     Progress,
 )
-from plumtree_quic.wire import copies, groups, keepers, outbox, values
-from tests.wire import test_keepers as base
-from tests.wire.test_keepers import API, ROWS, STREAM
+from plumtree_quic.wire import copies, groups, job_stores, outbox, values
+from tests.wire import test_job_stores as base
+from tests.wire.test_job_stores import API, ROWS, STREAM
 
 GOLDEN = {
     name: bytes.fromhex(text)
@@ -54,7 +54,7 @@ def as_ranges(sets):
 
 
 def read_ledger(data):
-    return keepers.read_ledger(data), as_ranges(keepers.read_ledger_sets(data))
+    return job_stores.read_ledger(data), as_ranges(job_stores.read_ledger_sets(data))
 
 
 def read_declared(data):
@@ -92,12 +92,12 @@ EXAMPLES = {
 }
 CODECS = {
     "record": (lambda record: record.raw, wire.parse_record),
-    "offer": (keepers.pack_offer, keepers.read_offer),
-    "answer": (keepers.pack_answer, keepers.read_answer),
-    "claim": (keepers.pack_claim, keepers.read_claim),
+    "offer": (job_stores.pack_offer, job_stores.read_offer),
+    "answer": (job_stores.pack_answer, job_stores.read_answer),
+    "claim": (job_stores.pack_claim, job_stores.read_claim),
     "report": (groups.pack_report, groups.read_report),
     "page": (copies.pack_page, copies.read_page),
-    "ledger": (lambda value: keepers.pack_ledger(value[0], as_sets(value[1])), read_ledger),
+    "ledger": (lambda value: job_stores.pack_ledger(value[0], as_sets(value[1])), read_ledger),
     "declared": (
         lambda value: outbox.pack_declared(value[0], None, as_sets(value[1])),
         read_declared,
@@ -172,11 +172,11 @@ def test_answer_about_sleeping_jobs_round_trips_and_is_validated():
         return attrs.evolve(EXAMPLES["answer"], progress=(progress,), refuses_delays=True)
 
     answer = answer_with((3, 5_000), (9, 4_000))
-    assert keepers.read_answer(keepers.pack_answer(answer)) == answer
+    assert job_stores.read_answer(job_stores.pack_answer(answer)) == answer
     invalid = [[(2, 1)], [(10, 1)], [(3,)], [(3, 1)] * (MAX_RETRIES + 1)]
     for retries in invalid + [[(3, each)] for each in NOT_TIMES]:
         with pytest.raises(WireError):
-            keepers.read_answer(keepers.pack_answer(answer_with(*retries)))
+            job_stores.read_answer(job_stores.pack_answer(answer_with(*retries)))
 
 
 def test_record_has_one_bit_for_each_group_in_both_fields():
@@ -207,5 +207,6 @@ def test_only_true_means_an_outbox_on_disk(value):
 
 def test_shape_with_half_an_age_has_none():
     assert (
-        keepers.read_shape(msgpack.unpackb(GOLDEN["answer"], use_list=False)[7][0][:5]).age is None
+        job_stores.read_shape(msgpack.unpackb(GOLDEN["answer"], use_list=False)[7][0][:5]).age
+        is None
     )

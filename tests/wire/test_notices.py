@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from plumtree_quic import Topic
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages.keepers import MAX_SHAPE_BYTES, MAX_SHAPE_PATTERNS, Shape
+from plumtree_quic.messages.job_stores import MAX_SHAPE_BYTES, MAX_SHAPE_PATTERNS, Shape
 from plumtree_quic.wire import values
 from plumtree_quic.wire.notices import build_notice, pack_notice, read_notice
 from plumtree_quic.wire.signed import MAX_RECORD_BYTES

@@ -25,7 +25,7 @@ from plumtree_quic.config import PROTOCOL_PATHS, PlumtreeConfig, Settings
 from plumtree_quic.errors import ConfigError, PlumtreeError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.node import Delegate, Node
-from plumtree_quic.node.node import lifecycle_of
+from plumtree_quic.node.node import runtime_of
 from plumtree_quic.security.pki.credentials import QuicConfig
 from plumtree_quic.security.pki.diagnostics import describe_key
 from plumtree_quic.security.policy import Policy
@@ -103,7 +103,7 @@ class Participant:
 
     async def run(self, work: Coroutine[Any, Any, _T]) -> _T:
         """Count deliveries on the started node until `work` ends, or the node fails."""
-        driver = lifecycle_of(self.node).running().driver
+        driver = runtime_of(self.node).running().driver
         driver.admission.on_bundle_copy = lambda bundle: self.tally.count_copy(
             driver.core.node_id_of(bundle.origin), bundle
         )
@@ -121,14 +121,14 @@ class Participant:
         raise PlumtreeError(f"{self.node.id} shut down during the benchmark")
 
     async def _watch_store(self) -> NoReturn:
-        store = lifecycle_of(self.node).state.store
+        store = runtime_of(self.node).state.store
         while store is None or not (failure := store.failing):
             await asyncio.sleep(1.0)
         raise PlumtreeError(f"{self.node.id} cannot write to its store: {failure}")
 
     async def converge(self, nodes: int) -> None:
         """Wait until the cluster has `nodes` members, and the links to our neighbors are up."""
-        driver = lifecycle_of(self.node).running().driver
+        driver = runtime_of(self.node).running().driver
         while self.node.peer_count() < nodes - 1 or driver.core.overlay.missing_neighbors():
             await asyncio.sleep(POLL_INTERVAL_S)
 
@@ -185,7 +185,7 @@ class Participant:
     def check_policy(self, publishers: Iterable[NodeId]) -> None:
         """Raise ConfigError if this node would never deliver a publisher's broadcasts."""
         node_id = self.node.id
-        policy = lifecycle_of(self.node).running().driver.policy
+        policy = runtime_of(self.node).running().driver.policy
         for origin in set(publishers) - {node_id}:
             if not policy.may_publish(origin, [self._topic]):
                 raise ConfigError(f"{policy.name} must allow {origin} to publish {self._topic!r}")
@@ -194,7 +194,7 @@ class Participant:
 
     def is_private(self) -> bool:
         """Whether the node's policy encrypts the benchmark's topic."""
-        return lifecycle_of(self.node).running().driver.policy.is_private_topic(self._topic)
+        return runtime_of(self.node).running().driver.policy.is_private_topic(self._topic)
 
     def report(self) -> dict[str, Any]:
         """Return the figures of the current round, and the setup that produced them."""

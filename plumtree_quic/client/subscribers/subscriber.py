@@ -12,7 +12,7 @@ from plumtree_quic.api.message import Message
 from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.api.work import WorkOptions
 from plumtree_quic.client.protocol.subscription_queue import OnGap, SubscriptionQueue
-from plumtree_quic.client.transport.driver import ClientDriver
+from plumtree_quic.client.transport.client_io import ClientIO
 from plumtree_quic.concurrency.user_code import check_subscriber, name_of
 from plumtree_quic.errors import ConfigError, PlumtreeError
 from plumtree_quic.rates import Throttle
@@ -71,7 +71,7 @@ class Subscriber:
         self._queue.on_dead_letter_error = self._log_dead_letter_error
         return self._queue
 
-    def count_abandoned(self, started: int, queued: int, driver: ClientDriver) -> int:
+    def count_abandoned(self, started: int, queued: int, io: ClientIO) -> int:
         """Log and return how many unfinished messages are lost when the client closes.
 
         With `on_gap`, the queued ones do not count: the next process calls it before any message.
@@ -80,7 +80,7 @@ class Subscriber:
         if count:
             text = "the client was closed before subscriber %s had finished (messages lost: %d)"
             extra = {"event": "subscriber.unfinished"}
-            driver.log(partial(logger.warning, text, self.label, count, extra=extra))
+            io.log(partial(logger.warning, text, self.label, count, extra=extra))
         return count
 
     def span_around(self, operation: object) -> contextlib.AbstractContextManager[object]:

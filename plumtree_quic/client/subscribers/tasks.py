@@ -71,10 +71,8 @@ class SubscriberTask(SubscriberRunner):
     def _on_close(self) -> None:
         # The call that closes the client is not canceled.
         started = 0 if self.is_caller else sum(map(self.has_message, [None, *self.pool.tasks]))
-        driver = self._connection.driver
-        self.retrier.abandon(
-            self._subscriber.count_abandoned(started, self._count_queued(), driver)
-        )
+        io = self._connection.io
+        self.retrier.abandon(self._subscriber.count_abandoned(started, self._count_queued(), io))
 
     def stop(self) -> None:
         """Stop calling the subscriber. `task` ends once the calls in progress have returned."""

@@ -19,7 +19,7 @@ from plumtree_quic.client.protocol.reports import ReportSource
 from plumtree_quic.client.subscribers.subscriber import Subscriber
 from plumtree_quic.client.transport import workers
 from plumtree_quic.client.transport.thread_connection import ThreadConnection
-from plumtree_quic.client.transport.thread_driver import Interrupted
+from plumtree_quic.client.transport.thread_io import Interrupted
 from plumtree_quic.client.transport.workers import Worker
 from plumtree_quic.concurrency.keyed_queue import KeyedQueue
 from plumtree_quic.concurrency.user_code import is_awaitable, log_gap_error
@@ -35,8 +35,8 @@ _IDLE_TIMEOUT_S = 30.0
 class SubscriberThread:
     """Runs one subscriber in `concurrency` threads, which take turns reading its subscription.
 
-    The threads share their state only inside coroutines, which the driver runs under its lock.
-    Idle threads block on locks of their own instead of in the driver, whose callers all poll.
+    The threads share their state only inside coroutines, which `ThreadIO` runs under its lock.
+    Idle threads block on locks of their own instead of in `ThreadIO`, whose callers all poll.
     """
 
     def __init__(self, connection: ThreadConnection, subscriber: Subscriber) -> None:
@@ -50,7 +50,7 @@ class SubscriberThread:
         self._keyed: KeyedQueue[Message | None] = KeyedQueue()
         self._keys_in_use: dict[Worker, Hashable] = {}
         self._idle: dict[Worker, _thread.LockType] = {}
-        # These two are written without the driver's lock, each entry by its own worker.
+        # These two are written without the lock of `ThreadIO`, each entry by its own worker.
         self._unfinished: set[Worker] = set()
         self._calls: dict[Worker, tuple[float, MessageId | None]] = {}
         self._is_reading = False
@@ -80,9 +80,9 @@ class SubscriberThread:
         source = ReportSource(
             self._subscriber.label, self._failures.losses, self._describe_stuck, self._on_close
         )
-        connection.driver.call_soon(partial(connection.reporter.sources.add, source))
+        connection.io.call_soon(partial(connection.reporter.sources.add, source))
         # Subscribe now, so that the node sees the subscription before the client's next call.
-        connection.driver.call_soon(partial(connection.add_subscription, self._queue))
+        connection.io.call_soon(partial(connection.add_subscription, self._queue))
         try:
             if can_raise:
                 first.start()
@@ -105,10 +105,8 @@ class SubscriberThread:
 
     def _on_close(self) -> None:
         started = len(self._unfinished - {workers.current_worker.get()})
-        driver = self._connection.driver
-        self._retrier.abandon(
-            self._subscriber.count_abandoned(started, self._count_queued(), driver)
-        )
+        io = self._connection.io
+        self._retrier.abandon(self._subscriber.count_abandoned(started, self._count_queued(), io))
 
     def _stop(self) -> None:
         for worker in self._contexts:
@@ -119,8 +117,8 @@ class SubscriberThread:
             while self._idle:
                 self._wake_one()
 
-        self._connection.driver.call_soon(wake_idle)
-        self._connection.driver.wake_all()
+        self._connection.io.call_soon(wake_idle)
+        self._connection.io.wake_all()
 
     def _wake_one(self) -> None:
         if self._idle:
@@ -133,7 +131,7 @@ class SubscriberThread:
             _advance(worker, work)
             return
         try:
-            item = self._connection.driver.run(self._next(worker), worker.is_interrupted)
+            item = self._connection.io.run(self._next(worker), worker.is_interrupted)
         except Interrupted:
             return
         except PlumtreeError as error:
@@ -185,7 +183,7 @@ class SubscriberThread:
         self._is_reading = True
         try:
             while time.monotonic() < self._retry_at:
-                await connection.driver.wait({}, self._retry_at)
+                await connection.io.wait({}, self._retry_at)
             connection.add_subscription(self._queue)
             messages = await connection.next_messages(self._queue, 1, math.inf)
         except PlumtreeError:
@@ -198,7 +196,7 @@ class SubscriberThread:
             key, error_type = self._subscriber.work.key_of(messages[0])
             if error_type is not None:
                 label = self._subscriber.label
-                connection.driver.log(partial(self._failures.on_key_error, label, error_type))
+                connection.io.log(partial(self._failures.on_key_error, label, error_type))
             self._keyed.add(key, messages[0])
         self._has_gap = messages == []
         return messages is not None
@@ -224,18 +222,18 @@ class SubscriberThread:
 
     async def pause(self, seconds: float) -> Pause:
         """See `retries.Caller`. Suspends for a fork, so that the thread can exit."""
-        driver = self._connection.driver
+        io = self._connection.io
         worker = _current_worker()
         until = time.monotonic() + seconds
 
         async def sleep() -> Pause:
             while time.monotonic() < until:
-                await driver.wait({}, until)
+                await io.wait({}, until)
             return Pause.DUE
 
         while not worker.is_stopped():
             with contextlib.suppress(Interrupted):
-                return driver.run(sleep(), worker.is_interrupted)
+                return io.run(sleep(), worker.is_interrupted)
             await _suspend()
         return Pause.STOPPED
 
@@ -243,7 +241,7 @@ class SubscriberThread:
         """See `retries.Caller`."""
         operation = calls.broadcast(message.payload, topic, headers, message.trace)
         with self._subscriber.span_around(operation):
-            self._connection.driver.run(operation(self._connection, DEAD_LETTER_TIMEOUT_S))
+            self._connection.io.run(operation(self._connection, DEAD_LETTER_TIMEOUT_S))
 
 
 @types.coroutine

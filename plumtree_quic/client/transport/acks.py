@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from plumtree_quic.client.protocol.session import ClientCall, Session
-from plumtree_quic.client.transport.driver import ClientDriver
+from plumtree_quic.client.transport.client_io import ClientIO
 
 if TYPE_CHECKING:
     from plumtree_quic.api.message import Message
@@ -32,9 +32,9 @@ class AckSender:
     """
 
     def __init__(
-        self, driver: ClientDriver, wait_call: Callable[[ClientCall, float], Awaitable[object]]
+        self, io: ClientIO, wait_call: Callable[[ClientCall, float], Awaitable[object]]
     ) -> None:
-        self.driver = driver
+        self.io = io
         self.may_queue = False
         self._wait_call = wait_call
         # Has an entry for each subscription with a batch in flight.
@@ -50,7 +50,7 @@ class AckSender:
         return self._wait(ack.call)
 
     async def _wait(self, call: ClientCall) -> None:
-        await self._wait_call(call, self.driver.now() + _ACK_TIMEOUT_S)
+        await self._wait_call(call, self.io.now() + _ACK_TIMEOUT_S)
 
     def send_soon(self, ack: "Ack") -> None:
         """Send or queue an acknowledgment. A failure is logged."""
@@ -84,11 +84,11 @@ class AckSender:
             call.waiters[partial(self._on_done, subscription, call)] = None
 
     def _on_done(self, subscription: ClientCall, call: ClientCall) -> None:
-        if call.error is not None and (now := self.driver.now()) >= self._next_log_at:
+        if call.error is not None and (now := self.io.now()) >= self._next_log_at:
             self._next_log_at = now + _LOG_INTERVAL_S
             text = "ack_nowait() failed, so messages may be redelivered: %s"
             extra = {"event": "client.ack_failed"}
-            self.driver.log(partial(logger.warning, text, call.error, extra=extra))
+            self.io.log(partial(logger.warning, text, call.error, extra=extra))
         self._send_queue(subscription)
 
 
@@ -126,11 +126,11 @@ class Ack:
     def __call__(self) -> Awaitable[None]:
         """See `Message.ack`."""
         # The call starts synchronously, so that it is sent before the subscription is canceled.
-        return self._sender.driver.execute(partial(self._sender.send, self))
+        return self._sender.io.execute(partial(self._sender.send, self))
 
     def nowait(self) -> None:
         """See `Message.ack_nowait`."""
-        self._sender.driver.call_now(partial(self._sender.send_soon, self))
+        self._sender.io.call_now(partial(self._sender.send_soon, self))
 
 
 def ack_session(message: "Message") -> Session | None:

@@ -25,7 +25,7 @@ from plumtree_quic.client.protocol.session import (
 )
 from plumtree_quic.client.transport.access_errors import explain_permission_error
 from plumtree_quic.client.transport.acks import Ack, AckSender, ack_session
-from plumtree_quic.client.transport.driver import ClientDriver
+from plumtree_quic.client.transport.client_io import ClientIO
 from plumtree_quic.concurrency.bursts import BurstDetector
 from plumtree_quic.concurrency.paths import AbsolutePath
 from plumtree_quic.errors import LinkError, PlumtreeError, ReplyLost, TimedOut
@@ -62,7 +62,7 @@ class Connection:
     Args:
         directory: the state directory, which several nodes may share.
         timeout_s: how long the node may take to accept a subscription.
-        driver: performs the socket I/O.
+        io: performs the socket I/O.
         previous: the connection that this one replaces.
     """
 
@@ -70,15 +70,15 @@ class Connection:
         self,
         directory: AbsolutePath,
         timeout_s: float,
-        driver: ClientDriver,
+        io: ClientIO,
         previous: "Connection | None",
     ) -> None:
         client_socket_path(directory.given)  # raises ConfigError if the path is too long
-        self.driver = driver
+        self.io = io
         self.timeout_s = timeout_s
         self.is_open = True
         self.reporter = Reporter()
-        self._acks = AckSender(driver, self.wait_call)
+        self._acks = AckSender(io, self.wait_call)
         self.bursts = BurstDetector()
         self._directory = Path(directory)
         self._has_connected: bool = previous is not None and previous._has_connected
@@ -102,16 +102,14 @@ class Connection:
 
     async def close(self) -> None:
         """Report the last losses, wait for that and for acknowledgments, then `abort`."""
-        deadline = self.driver.now() + _CLOSE_TIMEOUT_S
+        deadline = self.io.now() + _CLOSE_TIMEOUT_S
         try:
             self._acks.flush()
             self.reporter.send(self._session, is_last=True)
-            calls = [call for session in self.driver.sockets for call in session.calls.values()]
+            calls = [call for session in self.io.sockets for call in session.calls.values()]
             for call in calls:
-                while (
-                    call.op in _OPS_TO_FINISH and not call.is_done and self.driver.now() < deadline
-                ):
-                    await self.driver.wait(call.waiters, deadline)
+                while call.op in _OPS_TO_FINISH and not call.is_done and self.io.now() < deadline:
+                    await self.io.wait(call.waiters, deadline)
         finally:
             self.abort()
 
@@ -126,8 +124,8 @@ class Connection:
         self.is_open = False
         self.reporter.sources.clear()
         self._acks.flush()
-        for session in tuple(self.driver.sockets):
-            self.driver.flush(session)
+        for session in tuple(self.io.sockets):
+            self.io.flush(session)
             session.close("the client was closed")
         self._session = None
         self._wake_all()
@@ -154,7 +152,7 @@ class Connection:
         try:
             while self.is_open:
                 retry_at = self.try_connect()
-                now = self.driver.now()
+                now = self.io.now()
                 if (session := self._usable_session()) is not None:
                     return session
                 is_denied = (
@@ -164,7 +162,7 @@ class Connection:
                 retries_denials = self._has_connected or deadline == math.inf
                 if now >= deadline or (is_denied and not retries_denials):
                     break
-                await self.driver.wait(self._waiters, min(retry_at, deadline))
+                await self.io.wait(self._waiters, min(retry_at, deadline))
         finally:
             self._waiting_callers -= 1
         raise self._unreachable_error()
@@ -178,9 +176,9 @@ class Connection:
     def _unreachable_error(self) -> LinkError:
         if not self.is_open:
             return LinkError("this client was closed; nothing was sent")
-        if frozen_paths := [session.path for session in self.driver.sockets if session.is_frozen]:
+        if frozen_paths := [session.path for session in self.io.sockets if session.is_frozen]:
             return LinkError(f"the node at {frozen_paths[0]} is not responding; nothing was sent")
-        if leaving_paths := [session.path for session in self.driver.sockets if session.is_leaving]:
+        if leaving_paths := [session.path for session in self.io.sockets if session.is_leaving]:
             return LinkError(f"the node at {leaving_paths[0]} is leaving; nothing was sent")
         if self._permission_denied is not None:
             return LinkError(explain_permission_error(self._permission_denied[1]))
@@ -198,8 +196,8 @@ class Connection:
         """Make the next connection attempt if it is due, and return when to call this again."""
         if self._usable_session() is not None or not self.is_open:
             return math.inf
-        now = self.driver.now()
-        silent_sessions = [session for session in self.driver.sockets if not session.has_hello]
+        now = self.io.now()
+        silent_sessions = [session for session in self.io.sockets if not session.has_hello]
         wait_s = _NEXT_NODE_DELAY_S if self._untried_paths else _HELLO_TIMEOUT_S
         if silent_sessions and now < self._connected_at + wait_s:
             return self._connected_at + wait_s
@@ -222,13 +220,13 @@ class Connection:
         while self._untried_paths:
             session = Session(
                 self._untried_paths.pop(),
-                self.driver.flush_soon,
+                self.io.flush_soon,
                 self._on_session_change,
-                self.driver.now,
+                self.io.now,
             )
             file_id = _file_id(session.path)
             try:
-                self.driver.connect(session)
+                self.io.connect(session)
             except OSError as error:
                 self._last_error = error.strerror or str(error)
                 if self._refused_session and self._refused_session.path == session.path:
@@ -251,7 +249,7 @@ class Connection:
                 session.close("no response")
         elif session.is_open:
             self._session = session
-            for other in tuple(self.driver.sockets):
+            for other in tuple(self.io.sockets):
                 if other.is_frozen or not other.has_hello:
                     other.close("no response")
             self._has_connected = True
@@ -261,8 +259,8 @@ class Connection:
             for queue, call in tuple(self._queues.items()):
                 if call is None or call.session is not session or call.error is not None:
                     self._subscribe(session, queue)
-        elif session in self.driver.sockets:
-            self.driver.disconnect(session)
+        elif session in self.io.sockets:
+            self.io.disconnect(session)
             self._file_ids.pop(session, None)
             self._last_error = session.close_reason
             if not session.has_hello:
@@ -285,7 +283,7 @@ class Connection:
             wake(queue.waiters)
 
     def _warn(self, event: str, text: str, *values: object) -> None:
-        self.driver.log(partial(logger.warning, text, *values, extra={"event": event}))
+        self.io.log(partial(logger.warning, text, *values, extra={"event": event}))
 
     async def keep_connected(self) -> None:
         """Reconnect whenever there are subscriptions, and send reports, until `close`."""
@@ -300,25 +298,25 @@ class Connection:
         while self.is_open:
             try:
                 if self._queues:
-                    await self.get_session(self.driver.now() + self.timeout_s)
+                    await self.get_session(self.io.now() + self.timeout_s)
             except LinkError as error:
                 if self.is_open and not all(queue.has_started for queue in self._queues):
                     self._warn("client.waits", "a subscription is waiting for a node: %s", error)
                 while self.is_open and self._queues and (retry_at := self.try_connect()) < math.inf:
-                    await self.driver.wait(self._waiters, retry_at)
+                    await self.io.wait(self._waiters, retry_at)
             else:
                 self.reporter.send(self._session)
                 interval_s = REPORT_INTERVAL_S if self.reporter.sources else math.inf
-                await self.driver.wait(self._waiters, self.driver.now() + interval_s)
+                await self.io.wait(self._waiters, self.io.now() + interval_s)
 
     # --- calls ----------------------------------------------------------------------------------
 
     async def call(self, fields: dict[str, Any], payload: bytes, timeout_s: float) -> ClientCall:
         """Make a call and wait with `wait_call`. Fails over if the node never started the call."""
-        deadline = self.driver.now() + timeout_s
+        deadline = self.io.now() + timeout_s
         while True:
             session = self._usable_session() or await self.get_session(deadline)
-            fields["timeout"] = max(0.001, round(deadline - self.driver.now(), 3))
+            fields["timeout"] = max(0.001, round(deadline - self.io.now(), 3))
             try:
                 return await self.wait_call(session.start(fields, payload), deadline)
             except CallNotStarted:
@@ -332,13 +330,13 @@ class Connection:
             ReplyLost: the connection was lost during the call.
             PlumtreeError: the call timed out or failed on the node.
         """
-        driver = self.driver
+        io = self.io
         session = call.session
-        deadline = max(deadline, driver.now()) + _TIMEOUT_GRACE_S
+        deadline = max(deadline, io.now()) + _TIMEOUT_GRACE_S
         try:
             while not (call.is_done or call.items):
-                if driver.now() < deadline:
-                    await driver.wait(call.waiters, deadline)
+                if io.now() < deadline:
+                    await io.wait(call.waiters, deadline)
                 elif call.end_position:  # the call has left the send queue
                     text = f"the node at {session.path} timed out; the call may still be executed"
                     session.cancel(call, TimedOut(text))
@@ -362,7 +360,7 @@ class Connection:
             queue.close()
         elif queue.is_open and queue not in self._queues:
             self._queues[queue] = None
-            queue.buffer.log = self.driver.log
+            queue.buffer.log = self.io.log
             if (session := self._usable_session()) is not None:
                 self._subscribe(session, queue)
             wake(self._waiters)
@@ -371,7 +369,7 @@ class Connection:
         """Start the subscription that fills `queue`, and wait until the node has accepted it."""
         if queue in self._queues or queue.check_closed():
             return
-        deadline = self.driver.now() + self.timeout_s
+        deadline = self.io.now() + self.timeout_s
         try:
             while queue.is_open:
                 await self.get_session(deadline)
@@ -411,7 +409,7 @@ class Connection:
         if call.error is None:
             answer = call.response[0]
             if reason := answer.pop("dead_letter_error", None):
-                self.driver.log(partial(queue.on_dead_letter_error, reason))
+                self.io.log(partial(queue.on_dead_letter_error, reason))
             queue.on_accepted(call.session.node_id, answer)
             queue.put_frames(call.items, partial(Ack, self._acks, call))
             if call.session.is_leaving:
@@ -430,8 +428,8 @@ class Connection:
             if is_expired or not self.is_open:
                 return False
             # Even a timeout of 0 reads the socket once.
-            is_expired = self.driver.now() >= deadline
-            await self.driver.wait(queue.waiters, min(deadline, self.try_connect()))
+            is_expired = self.io.now() >= deadline
+            await self.io.wait(queue.waiters, min(deadline, self.try_connect()))
         return True
 
     def close_subscription(
@@ -445,7 +443,7 @@ class Connection:
     def close_subscription_soon(self, queue: "SubscriptionQueue") -> None:
         """Close a subscription from any thread, or from a finalizer."""
         if queue.is_open:
-            self.driver.call_soon(partial(self.close_subscription, queue))
+            self.io.call_soon(partial(self.close_subscription, queue))
 
 
 def _file_id(path: Path) -> object:

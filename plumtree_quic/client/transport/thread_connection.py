@@ -4,7 +4,7 @@ import contextlib
 from typing import TYPE_CHECKING
 
 from plumtree_quic.client.transport.connection import Connection
-from plumtree_quic.client.transport.thread_driver import Interrupted, ThreadDriver
+from plumtree_quic.client.transport.thread_io import Interrupted, ThreadIO
 from plumtree_quic.client.transport.workers import Worker
 from plumtree_quic.concurrency.paths import AbsolutePath
 
@@ -16,28 +16,28 @@ if TYPE_CHECKING:
 class ThreadConnection(Connection):
     """A thread-safe connection. `subscriber_workers` maps each subscriber to its worker thread."""
 
-    driver: ThreadDriver
+    io: ThreadIO
 
     def __init__(
         self, directory: AbsolutePath, timeout_s: float, previous: Connection | None
     ) -> None:
-        super().__init__(directory, timeout_s, ThreadDriver(), previous)
+        super().__init__(directory, timeout_s, ThreadIO(), previous)
         self.subscriber_workers: dict[object, Worker] = {}
         self._reader: Worker | None = None
 
     def start_reader(self) -> None:
         """Start the background thread that fills the subscription queues."""
-        self.driver.call_soon(self._make_reader)
+        self.io.call_soon(self._make_reader)
         if self._reader is not None:
             self._reader.start_or_defer()
 
     def _make_reader(self) -> None:
         if self._reader is None and self.is_open:
-            self._reader = Worker("plumtree-quic client", self._read, self.driver.wake_all)
+            self._reader = Worker("plumtree-quic client", self._read, self.io.wake_all)
 
     def _read(self, worker: Worker) -> None:
         with contextlib.suppress(Interrupted):
-            self.driver.run(self.keep_connected(), worker.is_interrupted)
+            self.io.run(self.keep_connected(), worker.is_interrupted)
             worker.stop()
 
     async def next_messages(

@@ -178,7 +178,7 @@ def has_greenlets() -> bool:
 
 
 def lock_to_wait_on() -> _thread.LockType:
-    """Return a new lock that is already held. Call this under the driver's lock.
+    """Return a new lock that is already held. Call this under the lock of `ThreadIO`.
 
     Under gevent, a thread creates its hub when it first blocks. Two native threads that do so at
     once deadlock on an import lock, so the hub is created here, by one thread at a time.

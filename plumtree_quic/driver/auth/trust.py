@@ -16,7 +16,7 @@ from plumtree_quic.security.verifier import Rejection
 
 if TYPE_CHECKING:
     from plumtree_quic.driver.driver import Driver
-    from plumtree_quic.messages.keepers import Shape
+    from plumtree_quic.messages.job_stores import Shape
 
 
 @attrs.define(eq=False, repr=False)

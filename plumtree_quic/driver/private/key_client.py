@@ -38,7 +38,7 @@ FOREIGN_KEY_BYTES = 256
 
 @structs.frozen
 class _Members:
-    """The fetcher's view of the cluster; see `fetcher.Members`."""
+    """The fetcher's view of the cluster; see `fetcher.FetcherContext`."""
 
     _driver: DriverContext
     _admission: Admission

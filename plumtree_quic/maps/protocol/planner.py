@@ -33,7 +33,7 @@ MAX_DIFFERENCES = 256
 
 
 @structs.frozen
-class Copies:
+class OtherCopies:
     """The other live members with a copy. `writers` are oldest first."""
 
     writers: Sequence[NodeId]
@@ -74,13 +74,13 @@ class Planner:
 
     # --- startup ----------------------------------------------------------------------------------
 
-    def startup_writers(self, copies: Copies) -> list[NodeId]:
+    def startup_writers(self, copies: OtherCopies) -> list[NodeId]:
         """Return the writers that a copy asks before it is ready, in order."""
         linked = [writer for writer in copies.writers if writer in copies.linked]
         self._rng.shuffle(linked)
         return list(dict.fromkeys([*linked, *copies.writers[:MAX_STARTUP_DIALS]]))
 
-    def is_ready(self, copies: Copies, now: float, *, may_start: bool, has_file: bool) -> bool:
+    def is_ready(self, copies: OtherCopies, now: float, *, may_start: bool, has_file: bool) -> bool:
         """Whether the copy is complete. `may_start` means that it may be the map's first."""
         ready_count = sum(answer is True for answer in self._answers.values())
         writers = self.startup_writers(copies)
@@ -105,7 +105,7 @@ class Planner:
             self.next_at = min(self.next_at, now + MIN_PAUSE_S)
         self._roots[member] = root
 
-    def plan(self, copies: Copies, now: float) -> tuple[NodeId | None, NodeId | None]:
+    def plan(self, copies: OtherCopies, now: float) -> tuple[NodeId | None, NodeId | None]:
         """Return the writer and the reader to ask in this round."""
         self.next_at = inf
         members = {*copies.writers, *copies.readers}
@@ -133,7 +133,7 @@ class Planner:
             self.next_at = now + MIN_PAUSE_S
         return writer, reader
 
-    def writer_to_dial(self, copies: Copies, now: float) -> NodeId | None:
+    def writer_to_dial(self, copies: OtherCopies, now: float) -> NodeId | None:
         """Return a writer without a link. Also ask one whenever a reader's root hash differs."""
         self._dial_at = now + DIAL_INTERVAL_S
         self._dialed_at = now

@@ -46,7 +46,7 @@ FAILING_AFTER_S = 10.0
 MIN_REPLAY_RETENTION_S = 60.0
 
 
-class Members(Protocol):
+class FetcherContext(Protocol):
     """What the fetcher needs to know about the other members."""
 
     def is_live(self, member: NodeId) -> bool:
@@ -104,7 +104,7 @@ class KeyFetcher:
     The caller must empty `settled`, which lists the keys that arrived, failed or were forgotten.
     """
 
-    _members: Members
+    _members: FetcherContext
     _rng: Random
     _timeout_s: float
     deadline: float = inf

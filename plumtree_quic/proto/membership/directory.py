@@ -3,8 +3,8 @@
 Bucket hashes summarize the member table for push-pull (anti-entropy). Ring positions place each
 member on the hash rings from which neighbors are chosen.
 
-A `Directory` lets a simulation run thousands of nodes: they all start with the same member list,
-and each stores only its own later changes. Real nodes have no directory.
+A `InitialMembers` lets a simulation run thousands of nodes: they all start with the same member
+list, and each stores only its own later changes. Real nodes have no directory.
 """
 
 import hashlib
@@ -60,7 +60,7 @@ RingMembers = dict[str, list[tuple[int, NodeId]]]
 """One ring's sorted (position, NodeId) pairs, by zone. A global ring uses only the zone ""."""
 
 
-class Directory:
+class InitialMembers:
     """The immutable initial member list, including the local node.
 
     Attributes:

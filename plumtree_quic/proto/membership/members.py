@@ -16,7 +16,7 @@ from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.broadcast import BUCKETS, HASH_BYTES
 from plumtree_quic.messages.membership import MemberEntry
 from plumtree_quic.messages.signed import MemberState, Record, StateUpdate
-from plumtree_quic.proto.membership.directory import Directory, entry_bytes, new_bucket_hasher
+from plumtree_quic.proto.membership.directory import InitialMembers, entry_bytes, new_bucket_hasher
 from plumtree_quic.proto.membership.instances import InstanceLimiter
 
 MAX_MEMBERS = 10_000
@@ -90,7 +90,7 @@ class MemberTable:
         self,
         local_record: Record,
         wall_ms: Callable[[], int],
-        directory: Directory | None = None,
+        directory: InitialMembers | None = None,
         *,
         max_instances: int = MAX_MEMBERS,
     ) -> None:

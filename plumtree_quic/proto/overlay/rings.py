@@ -20,7 +20,7 @@ import attrs
 from plumtree_quic import structs
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.proto.membership.directory import (
-    Directory,
+    InitialMembers,
     RingMembers,
     is_zoned,
     key_positions,
@@ -51,7 +51,7 @@ class _Ring:
         arc_start, arc_end: the ends of the arc that the last walk covered.
         is_full_circle: the last walk covered the entire ring.
         is_dirty: the ring must be walked again.
-        shared_zones: zones whose member list is borrowed from a `Directory` (copy-on-write).
+        shared_zones: zones whose member list is borrowed from a `InitialMembers` (copy-on-write).
     """
 
     is_zoned: bool
@@ -120,7 +120,7 @@ class Rings:
     """
 
     def __init__(
-        self, local_id: NodeId, zone: str, ring_count: int, directory: Directory | None = None
+        self, local_id: NodeId, zone: str, ring_count: int, directory: InitialMembers | None = None
     ) -> None:
         self.local_id = local_id
         self.suspects: dict[NodeId, None] = {}

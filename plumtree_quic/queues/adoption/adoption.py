@@ -26,7 +26,7 @@ from plumtree_quic.concurrency.tasks import spawn
 from plumtree_quic.concurrency.threads import finish_in_thread, in_thread, wait_shielded
 from plumtree_quic.config import StorageConfig
 from plumtree_quic.errors import StoreError
-from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.observe.callback_health import HealthIssue
 from plumtree_quic.queues.adoption.siblings import Claim, Siblings, unmark
 from plumtree_quic.runtime.state import NodeState
 from plumtree_quic.runtime.supervisor import SupervisedTask
@@ -36,7 +36,7 @@ from plumtree_quic.store.factory import close_store, make_store, open_store
 if TYPE_CHECKING:
     from plumtree_quic.queues.adoption.transfer import Transfer
     from plumtree_quic.queues.discovery import Discovery
-    from plumtree_quic.queues.job_store.keeper import Keeper
+    from plumtree_quic.queues.job_store.job_store import JobStore
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -78,8 +78,8 @@ class Adoption:
     _siblings: Siblings
     _config: StorageConfig
     _discovery: Discovery
-    _start_keeper: Callable[[], Keeper]
-    issues: tuple[CallbackIssue, ...] = ()
+    _start_job_store: Callable[[], JobStore]
+    issues: tuple[HealthIssue, ...] = ()
     outboxes: dict[str, str] = attrs.field(factory=dict)
     _orphans: dict[Path, _Orphan] = attrs.field(factory=dict)
     _open_files: tuple[Path, ...] = ()
@@ -92,8 +92,8 @@ class Adoption:
 
     async def close(self, deadline: float) -> None:
         """Wait for the sibling's files to be closed, and delete the marker of an empty outbox."""
-        keeper = self._discovery.keeper
-        outbox = keeper and keeper.holdings.outbox
+        job_store = self._discovery.job_store
+        outbox = job_store and job_store.indexer.outbox
         try:
             if not (outbox and outbox.streams()):
                 unmarking = in_thread(self._siblings.unmark, "adoption")
@@ -119,7 +119,7 @@ class Adoption:
                 if self._is_due(orphan):
                     await self._attempt(directory, orphan)
             self.issues = tuple(
-                CallbackIssue(f"state directory {directory}", problem=orphan.problem)
+                HealthIssue(f"state directory {directory}", problem=orphan.problem)
                 for directory, orphan in self._orphans.items()
                 if orphan.problem
             )
@@ -213,8 +213,8 @@ class Adoption:
         sibling = await in_thread(partial(SiblingOutbox, store, recovered.ledgers), "adoption")
         if self._should_stop(claim):
             return None
-        keeper = self._discovery.keeper
-        for directory in (sibling.directory, *([keeper.directory] if keeper else [])):
+        job_store = self._discovery.job_store
+        for directory in (sibling.directory, *([job_store.directory] if job_store else [])):
             if any(each.has_publishers for each in directory.declared.values()):
                 raise StoreError("a keeper that declares publishers cannot share its directory")
         sibling.attach()
@@ -225,7 +225,7 @@ class Adoption:
         if sibling.rows:
             disk = await in_thread(partial(shutil.disk_usage, claim.directory), "adoption")
             transfer = Transfer(
-                keeper=self._start_keeper(),
+                job_store=self._start_job_store(),
                 sibling=sibling,
                 declare=self._discovery.declare,
                 when_durable=self._state.driver().streams.when_durable,
@@ -252,7 +252,7 @@ class Adoption:
 
     def _report_lost(self, directory: Path, count: int) -> None:
         if count:
-            self._start_keeper().directory.lost["expired"] += count
+            self._start_job_store().directory.lost["expired"] += count
             logger.error(
                 "the outbox in %s has lost %d messages to corruption; check the disk",
                 directory,

@@ -10,7 +10,7 @@ import attrs
 
 from plumtree_quic.concurrency.threads import in_thread
 from plumtree_quic.instance_dirs import STORE_FILE, instance_directories
-from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.observe.callback_health import HealthIssue
 from plumtree_quic.queues.adoption.sibling_outbox import SiblingOutbox
 from plumtree_quic.store.memory import MemoryStore
 from plumtree_quic.store.sqlite_outbox import read_unopened
@@ -33,7 +33,7 @@ class IgnoredOutboxes:
 
     _root: Path
     _overdue: Collection[Path]
-    issues: tuple[CallbackIssue, ...] = ()
+    issues: tuple[HealthIssue, ...] = ()
 
     async def run(self) -> None:
         """Repeat `check`, because siblings stop, return and adopt work."""
@@ -45,7 +45,7 @@ class IgnoredOutboxes:
         """Update `issues`, and log the new ones. This blocks."""
         problems = {each: _problem(each / STORE_FILE) for each in instance_directories(self._root)}
         issues = tuple(
-            CallbackIssue(f"state directory {directory}", problem=problem)
+            HealthIssue(f"state directory {directory}", problem=problem)
             for directory, problem in problems.items()
             if problem and directory in self._overdue
         )

@@ -14,13 +14,13 @@ import attrs
 from plumtree_quic import structs
 from plumtree_quic.errors import StoreError
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import Declaration
+from plumtree_quic.messages.job_stores import Declaration
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.queues.adoption.sibling_outbox import SiblingOutbox
-from plumtree_quic.queues.job_store.keeper import Keeper
+from plumtree_quic.queues.job_store.job_store import JobStore
 from plumtree_quic.queues.job_store.outbox import Outbox
-from plumtree_quic.queues.protocol.job_store.kept_group import KeptGroup
 from plumtree_quic.queues.protocol.job_store.ledger import Ledger, TopicIndex
+from plumtree_quic.queues.protocol.job_store.offer_planner import OfferPlanner
 from plumtree_quic.queues.protocol.replica.sets import SeqSets, size_of
 from plumtree_quic.store.contract import StoredBundle
 from plumtree_quic.store.memory import ENTRY_OVERHEAD_BYTES
@@ -49,7 +49,7 @@ class Transfer:
         is_complete: whether the sibling needs none of its rows any longer.
     """
 
-    _keeper: Keeper
+    _job_store: JobStore
     _sibling: SiblingOutbox
     _declare: Callable[[Declaration], None]
     _when_durable: Callable[[int], Awaitable[None]]
@@ -68,28 +68,28 @@ class Transfer:
 
     @property
     def _outbox(self) -> Outbox:
-        outbox = self._keeper.holdings.outbox
+        outbox = self._job_store.indexer.outbox
         assert outbox is not None
         return outbox
 
     async def copy(self) -> None:
         """Copy as much as fits, and wait until that is durable. Raises StoreError."""
-        keeper = self._keeper
+        job_store = self._job_store
         sibling = self._sibling
         self._initial_bytes = self._outbox.declared_bytes + self._outbox.undeclared_bytes
-        if unknown := sorted(sibling.corrupt_names - keeper.directory.declared.keys()):
+        if unknown := sorted(sibling.corrupt_names - job_store.directory.declared.keys()):
             raise StoreError(
                 f"its record of group {unknown[0]!r} is corrupt; declare that group with keep_for"
             )
         for name, declared in sibling.directory.declared.items():
-            if name not in keeper.directory.declared and sibling.has_work_for(declared):
+            if name not in job_store.directory.declared and sibling.has_work_for(declared):
                 self._declare(declared.declaration)
         for stream in sibling.rows:
             if not await self._copy_stream(stream):
                 break
         else:
             self.is_complete = not self.left_count
-        await keeper.save_now()
+        await job_store.save_now()
         await self._when_durable(self._outbox.adopted.save())  # and with it, all earlier writes
 
     def confirm(self) -> None:
@@ -126,13 +126,13 @@ class Transfer:
 
     async def _wait_until_loaded(self) -> bool:
         """A group that is loading would take the finished messages of a new row for pending."""
-        while not (self._should_stop() or self._keeper.holdings.is_loaded):  # noqa: ASYNC110
+        while not (self._should_stop() or self._job_store.indexer.is_loaded):  # noqa: ASYNC110
             await asyncio.sleep(LOAD_POLL_INTERVAL_S)
         if self._should_stop():
             return False
         # The sibling's groups now decide what it owes under this node's declarations.
         directory = self._sibling.directory
-        current = self._keeper.directory.declared
+        current = self._job_store.directory.declared
         for declared in current.values():
             directory.declare(declared.declaration)
         directory.declared = {name: directory.declared[name] for name in current}
@@ -212,8 +212,8 @@ class Transfer:
         bundles: Sequence[StoredBundle],
     ) -> int:
         """Store a batch, and tell the groups about `span`. Return the last ticket."""
-        holdings = self._keeper.holdings
-        holdings.flush()
+        indexer = self._job_store.indexer
+        indexer.flush()
         by_first = {each.first: each for each in bundles}
         rows: list[tuple[OutboxRow, int]] = []
         for unit in batch:
@@ -232,9 +232,9 @@ class Transfer:
         self._outbox.keys.adopt(stream, [row for row, _ in rows], self._sibling.values)
         is_own = any(row.is_own for row, _ in rows)
         if is_own:
-            holdings.add_own(stream, bundles[0].origin)
+            indexer.add_own(stream, bundles[0].origin)
             self._outbox.adopted.begin_copy(stream, [(row.first, row.last) for row, _ in rows])
-        is_own |= stream in holdings.own
+        is_own |= stream in indexer.own
         ticket = 0
         for row, jobs in rows:
             self._outbox.adopted.take_back(stream, (row.first, row.last))
@@ -245,7 +245,7 @@ class Transfer:
             )
         index: TopicIndex = SeqSets()
         for row, _ in rows:
-            holdings.archive.index(by_first[row.first].bundle, index)
+            indexer.reader.index(by_first[row.first].bundle, index)
         self._copy_finished(stream, span, is_own=is_own)
         if is_own:
             self._add_to_declared(stream, index)
@@ -254,13 +254,13 @@ class Transfer:
         self._outbox.adopted.unconfirmed.add(stream, self._copied.inside(stream, [span]))
         self._outbox.adopted.is_changed = True
         self._outbox.touched[stream].add(*span)
-        holdings.update_times()
-        holdings.update_outbox()
+        indexer.update_times()
+        indexer.update_outbox()
         return ticket
 
     def _add_to_declared(self, stream: Process, index: TopicIndex) -> None:
         ranges = sorted(span for seqs in index.values() for span in seqs.ranges())
-        for name, declared in self._keeper.directory.declared.items():
+        for name, declared in self._job_store.directory.declared.items():
             original = self._sibling.directory.declared[name]
             original.add(index, is_loading=True)
             # This node may have seen a job without finishing it, if it declares other topics.
@@ -271,7 +271,7 @@ class Transfer:
             declared.received.add(stream, original.received.inside(stream, ranges))
 
     def _add_to_ledgers(self, stream: Process, span: Range, index: TopicIndex) -> None:
-        keeper = self._keeper
+        job_store = self._job_store
         originals = [group.ledger for group in self._sibling.directory.groups]
         for original in originals:
             for (_, topic), seqs in index.items():
@@ -285,8 +285,8 @@ class Transfer:
                 failed = original.failed.inside(stream, ranges)
                 unsettled = original.unsettled.inside(stream, ranges)
                 is_needed = bool(failed or unsettled or original.done.missing(stream, ranges))
-                if is_needed and not groups and keeper.holdings.keeps(original, stream):
-                    groups = [keeper.directory.add_copy(original, time.monotonic())]
+                if is_needed and not groups and job_store.indexer.keeps(original, stream):
+                    groups = [job_store.directory.add_copy(original, time.monotonic())]
                 for group in groups:
                     ledger = group.ledger
                     ledger.finish(stream, done, original.dropped.inside(stream, ranges))
@@ -297,8 +297,8 @@ class Transfer:
                 if groups:
                     groups[0].ledger.failed.add(stream, failed)
                     groups[0].ledger.unsettled.add(stream, unsettled)
-        for group in keeper.directory.groups:
-            if keeper.holdings.keeps(group.ledger, stream):
+        for group in job_store.directory.groups:
+            if job_store.indexer.keeps(group.ledger, stream):
                 group.add(index, is_adopted=True)
         for original in originals:
             for group in self._versions(original):
@@ -307,13 +307,13 @@ class Transfer:
                     for mark, seqs in original.marks.items()
                     if mark.stream == stream
                 )
-        keeper.on_adopted()
+        job_store.on_adopted()
 
-    def _versions(self, original: Ledger) -> list[KeptGroup]:
+    def _versions(self, original: Ledger) -> list[OfferPlanner]:
         """Return this node's groups that share their position with one of the sibling's ledgers."""
         return [
             group
-            for group in self._keeper.directory.named(original.name)
+            for group in self._job_store.directory.named(original.name)
             if (group.ledger.declared is None) == (original.declared is None)
             if group.ledger.believes(original.identity, original.shape)
         ]
@@ -331,7 +331,7 @@ class Transfer:
                 # Messages on other topics are done too, so this holds only for the same topics.
                 if group.ledger.handler == original.handler:
                     group.ledger.finish(stream, done, original.dropped.inside(stream, gaps))
-        for name, declared in self._keeper.directory.declared.items() if is_own else ():
+        for name, declared in self._job_store.directory.declared.items() if is_own else ():
             source = sibling.directory.declared[name]
             for sets in (source.seen, *(ledger.done for ledger in source.ledgers)):
                 declared.adopt(stream, sets.inside(stream, gaps), (), ())
@@ -341,7 +341,7 @@ class Transfer:
         while last < MAX_SEQ and await self._wait_until_loaded():
             first = last + 1
             last = self._sibling.cutoff(stream, first, BATCH_MESSAGES)
-            self._copy_finished(stream, (first, last), is_own=stream in self._keeper.holdings.own)
+            self._copy_finished(stream, (first, last), is_own=stream in self._job_store.indexer.own)
             await asyncio.sleep(0)
 
 

@@ -1,4 +1,4 @@
-"""Keepers: the nodes that hold a durable group's jobs until they are done. Start at keeper.py.
+"""Keepers: the nodes that hold a durable group's jobs until they are done. Start at job_store.py.
 
 The promise of the keepers that declare a group with `publishers`: once `Receipt.kept_by` returns,
 the job is run, listed as failed or canceled, as long as one confirming disk survives. At each
@@ -21,8 +21,8 @@ A confirmation is true
 A confirmed job stays on disk
   A full outbox refuses new jobs                      intake.py           _refusal
   Only the rows of undeclared work are evicted        outbox.py           _evict
-  A row stays while its job is pending or failed      holdings.py         _demand
-  A record is saved before its rows are deleted       keeper.py           _save
+  A row stays while its job is pending or failed      indexer.py          _demand
+  A record is saved before its rows are deleted       job_store.py        _save
   After a crash, a row without a record is a job      intake.py           add_retained
   Topics change only while it holds no job            declarations.py     check_change
   A corrupt job is unknown again, not closed          proto/declared.py   forget
@@ -36,7 +36,7 @@ It is closed only for a reason
   A retry is committed before its original is closed  failed_jobs.py      retry
   Other keepers list the original until they have it  proto/peers.py      close_retried
 It is run or listed
-  It is offered until a replica reports its result    courier.py          run
+  It is offered until a replica reports its result    offer_sender.py     run
   If a replica gives it up, it has failed             proto/declared.py   finish
   If every replica refuses it, it has failed          failed_jobs.py      fail_refused
   If none would accept its signature, it has failed   failed_jobs.py      fail_undeliverable

@@ -16,11 +16,11 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Range
-from plumtree_quic.queues.job_store.holdings import Holdings
+from plumtree_quic.queues.job_store.indexer import JobIndexer
 from plumtree_quic.queues.job_store.jobs import POLL_INTERVAL_S, SLICE_IDS, Ids, Jobs
 from plumtree_quic.queues.protocol.job_store.declared import DeclaredGroup
 from plumtree_quic.queues.protocol.job_store.directory import Directory
-from plumtree_quic.queues.protocol.job_store.kept_group import KeptGroup
+from plumtree_quic.queues.protocol.job_store.offer_planner import OfferPlanner
 from plumtree_quic.queues.protocol.replica.sets import size_of
 
 logger = logging.getLogger("plumtree_quic")
@@ -40,10 +40,10 @@ class Cancellation:
 
     _local_id: NodeId
     _directory: Directory
-    _holdings: Holdings
+    _indexer: JobIndexer
     _jobs: Jobs
     _save: Callable[[], Awaitable[None]]
-    _wake: Callable[[KeptGroup], None]
+    _wake: Callable[[OfferPlanner], None]
     _prompt: Callable[[DeclaredGroup, Collection[NodeId]], Awaitable[None]]
 
     async def cancel(
@@ -110,7 +110,7 @@ class Cancellation:
                 *(len(ids), declared.name, " ".join(ids)),
                 extra={"event": "group.canceled"},
             )
-        self._holdings.update_outbox()
+        self._indexer.update_outbox()
         for group in self._directory.serving(declared):
             self._wake(group)
         return size_of(canceled)

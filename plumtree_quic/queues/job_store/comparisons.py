@@ -22,12 +22,12 @@ from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.builtin_names import COMPARE_HANDLER, FETCH_HANDLER
 from plumtree_quic.messages.copies import Compare, Fetch, Fetched
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import MAX_RANGES
-from plumtree_quic.queues.job_store.holdings import Holdings
+from plumtree_quic.messages.job_stores import MAX_RANGES
+from plumtree_quic.queues.job_store.indexer import JobIndexer
 from plumtree_quic.queues.protocol.job_store.declared import DeclaredGroup
 from plumtree_quic.queues.protocol.job_store.directory import Directory
-from plumtree_quic.queues.protocol.job_store.kept_group import CALL_TIMEOUT_S
-from plumtree_quic.queues.protocol.job_store.peers import Peer
+from plumtree_quic.queues.protocol.job_store.offer_planner import CALL_TIMEOUT_S
+from plumtree_quic.queues.protocol.job_store.peers import PeerKeeper
 from plumtree_quic.rpc.requests import OutgoingRequest, Requests
 from plumtree_quic.store.contract import StoredBundle
 from plumtree_quic.wire import copies
@@ -49,10 +49,10 @@ class Comparisons:
     _driver: Driver
     _requests: Requests
     _directory: Directory
-    _holdings: Holdings
+    _indexer: JobIndexer
     _prompted: Waiters = attrs.field(factory=Waiters)
 
-    async def _call(self, peer: Peer, handler: str, payload: bytes) -> bytes:
+    async def _call(self, peer: PeerKeeper, handler: str, payload: bytes) -> bytes:
         request = OutgoingRequest(handler, payload, b"", CALL_TIMEOUT_S)
         return await self._requests.request(peer.node_id, request)
 
@@ -65,7 +65,7 @@ class Comparisons:
         while True:
             started_at = time.monotonic()
             peers.live = {
-                process: peers.live.get(process) or Peer(node_id)
+                process: peers.live.get(process) or PeerKeeper(node_id)
                 for process, node_id in self._instances().items()
             }
             if started_at >= full_at:
@@ -95,7 +95,7 @@ class Comparisons:
     async def prompt(self, declared: DeclaredGroup, members: Collection[NodeId]) -> None:
         """Ask the keepers among these members to read this one's record now."""
 
-        async def prompt(process: Process, peer: Peer) -> None:
+        async def prompt(process: Process, peer: PeerKeeper) -> None:
             call = _first_call(declared, process, peer)._replace(is_prompt=True)
             with contextlib.suppress(PlumtreeError):  # the periodic comparisons remain
                 await self._call(peer, COMPARE_HANDLER, copies.pack_compare(call))
@@ -118,12 +118,12 @@ class Comparisons:
             if driver.streams.has_local_identity(each.node_id)
         }
 
-    async def _compare(self, declared: DeclaredGroup, process: Process, peer: Peer) -> None:
+    async def _compare(self, declared: DeclaredGroup, process: Process, peer: PeerKeeper) -> None:
         await self._read(declared, process, peer)
         if peer.is_answering:
             peer.update_overdue(declared)
 
-    async def _read(self, declared: DeclaredGroup, process: Process, peer: Peer) -> None:
+    async def _read(self, declared: DeclaredGroup, process: Process, peer: PeerKeeper) -> None:
         peer.is_prompting = False
         call = _first_call(declared, process, peer)
         try:
@@ -134,7 +134,7 @@ class Comparisons:
                 peer.is_answering = True
                 if call.start is None:
                     call = call._replace(first_version=page.version)
-                self._holdings.flush()
+                self._indexer.flush()
                 for row in page.rows:
                     peer.merge(declared, row)
                 if page.is_last:
@@ -191,7 +191,7 @@ class Comparisons:
 
     async def refill(self, declared: DeclaredGroup) -> None:
         """Fetch the other keepers' pending and failed jobs until canceled."""
-        running: dict[Peer, asyncio.Task[None]] = {}
+        running: dict[PeerKeeper, asyncio.Task[None]] = {}
         # Each peer has a task, so that one with a hung disk does not hold up the others.
         async with asyncio.TaskGroup() as tasks:
             while True:
@@ -205,7 +205,9 @@ class Comparisons:
                         running[peer] = tasks.create_task(refill, name="keeper")
                     peer.close_retried(declared)
 
-    async def _refill_from(self, declared: DeclaredGroup, process: Process, peer: Peer) -> None:
+    async def _refill_from(
+        self, declared: DeclaredGroup, process: Process, peer: PeerKeeper
+    ) -> None:
         peers = declared.peers
         # Retries first, and then the oldest jobs.
         for stream in sorted(peer.lacking, key=lambda at: (at not in peer.retry_streams, at[1])):
@@ -221,11 +223,11 @@ class Comparisons:
         peer.close_retried(declared)
 
     async def _fetch(
-        self, declared: DeclaredGroup, process: Process, peer: Peer, stream: Process
+        self, declared: DeclaredGroup, process: Process, peer: PeerKeeper, stream: Process
     ) -> None:
-        holdings = self._holdings
-        outbox = holdings.outbox
-        intake = holdings.intake
+        indexer = self._indexer
+        outbox = indexer.outbox
+        intake = indexer.intake
         assert outbox is not None
         assert intake is not None
         # A retry replaces a failed job, so it is copied even to a full outbox.
@@ -239,7 +241,7 @@ class Comparisons:
             if is_full or intake.is_failing():
                 return
             if not wanted:
-                holdings.flush()
+                indexer.flush()
                 lacking = peer.lacking.outside(stream, [declared.seen, peer.tried])
                 if not (wanted := Intervals.of(islice(lacking, MAX_RANGES))):
                     return
@@ -259,14 +261,14 @@ class Comparisons:
             page = await self._verify(peer.node_id, page)
             if intake.is_failing():
                 return  # they would count as tried until the next full comparison
-            await holdings.add_fetched(declared, page, needs_room=needs_room)
+            await indexer.add_fetched(declared, page, needs_room=needs_room)
             if outbox.declared_share < 1 or not needs_room:  # else they may only lack room
                 peer.tried.add(stream, wanted.within(1, reply.last))
             if bundles and bundles[-1].is_chunk:
                 wanted.add(*bundles[-1].chunk_range)
             wanted.remove(1, reply.last)
 
-    async def _request(self, peer: Peer, call: Fetch) -> Fetched:
+    async def _request(self, peer: PeerKeeper, call: Fetch) -> Fetched:
         """The largest bundles take two calls."""
         peer.fetching_since = time.monotonic()
         try:
@@ -302,5 +304,5 @@ class Comparisons:
         return page
 
 
-def _first_call(declared: DeclaredGroup, process: Process, peer: Peer) -> Compare:
+def _first_call(declared: DeclaredGroup, process: Process, peer: PeerKeeper) -> Compare:
     return Compare(process[1], declared.name, declared.declaration.topics, peer.since)

@@ -17,11 +17,11 @@ from plumtree_quic.messages.builtin_names import COMPARE_HANDLER, CONFIRM_HANDLE
 from plumtree_quic.messages.copies import Confirm, Fetch, Fetched, RecordPage, Verdict
 from plumtree_quic.messages.groups import ForwardedBundle, Process
 from plumtree_quic.queues.job_store import intake
-from plumtree_quic.queues.job_store.holdings import Holdings
+from plumtree_quic.queues.job_store.indexer import JobIndexer
 from plumtree_quic.queues.protocol.job_store.declared import DeclaredGroup, have_same_topics
 from plumtree_quic.queues.protocol.job_store.directory import Directory
-from plumtree_quic.queues.protocol.job_store.kept_group import CALL_TIMEOUT_S
 from plumtree_quic.queues.protocol.job_store.ledger import Ledger
+from plumtree_quic.queues.protocol.job_store.offer_planner import CALL_TIMEOUT_S
 from plumtree_quic.queues.protocol.job_store.peers import record_rows
 from plumtree_quic.queues.protocol.replica.sets import size_of
 from plumtree_quic.rates import TokenBucket
@@ -55,7 +55,7 @@ class Copies:
     _driver: Driver
     _store: MessageStore | None
     _directory: Directory
-    _holdings: Holdings
+    _indexer: JobIndexer
     _save: Callable[[], int | None]
     _on_prompted: Callable[[DeclaredGroup, NodeId], None]
     _buckets: dict[NodeId, TokenBucket] = attrs.field(factory=dict)
@@ -84,7 +84,7 @@ class Copies:
         bucket = self._buckets.setdefault(caller, TokenBucket(CALLS_PER_S, CALLS_PER_S))
         if not bucket.take(time.monotonic(), 1 + len(payload) / BYTES_PER_CALL):
             return None
-        self._holdings.flush()
+        self._indexer.flush()
         return respond(caller, payload)
 
     def _later(self, caller: NodeId, answer: Callable[[], Coroutine[Any, Any, bytes]]) -> Reply:
@@ -135,17 +135,17 @@ class Copies:
             if reason := self._refusal(declared, call.topic):
                 declared.on_refused(reason, time.monotonic(), 0)
                 return copies.pack_verdict(Verdict((), call.ranges, reason))
-            self._holdings.flush()
+            self._indexer.flush()
             verdict = self._verdict(declared, stream, call)
             is_decided = size_of(verdict.kept + verdict.refused) == size_of(call.ranges)
             if is_decided or time.monotonic() >= deadline:
                 return copies.pack_verdict(verdict)
-            await self._holdings.arrived.wait(POLL_INTERVAL_S)
+            await self._indexer.arrived.wait(POLL_INTERVAL_S)
 
     def confirmable(self, ledger: Ledger, stream: Process) -> Intervals:
         """Return the messages of a stream that this keeper lists if they fail. Do not change it."""
         declared = ledger.declared
-        origin = self._holdings.archive.origin_of(stream)
+        origin = self._indexer.reader.origin_of(stream)
         if declared is None or stream not in declared.seen:
             return Intervals()
         is_taken = declared.takes(origin, self._driver.node_id) and not self._refusal(declared)
@@ -169,12 +169,12 @@ class Copies:
 
     def _verdict(self, declared: DeclaredGroup, stream: Process, call: Confirm) -> Verdict:
         """A message that was seen is either on disk or closed."""
-        assert self._holdings.intake is not None
+        assert self._indexer.intake is not None
         streams = self._driver.streams
         unseen = declared.seen.missing(stream, call.ranges)
-        refused = self._holdings.intake.refused.inside((declared.name, stream), unseen)
-        waiting = self._holdings.intake.waiting.inside(stream, unseen)
-        lacking = self._holdings.intake.lacking(declared, stream, unseen)
+        refused = self._indexer.intake.refused.inside((declared.name, stream), unseen)
+        waiting = self._indexer.intake.waiting.inside(stream, unseen)
+        lacking = self._indexer.intake.lacking(declared, stream, unseen)
         # Gossip omits the messages from before this keeper first started.
         streams.fetch_earlier(stream, lacking)
         if refused:
@@ -215,7 +215,7 @@ class Copies:
         declared.peers.unread_from[caller] = call.since
         if call.is_prompt:
             self._on_prompted(declared, caller)
-        rows, is_last = record_rows(declared, call.since, call.start, self._holdings.is_from_keeper)
+        rows, is_last = record_rows(declared, call.since, call.start, self._indexer.is_from_keeper)
         is_unchanged = call.start is None or declared.retried_version <= call.first_version
         page = RecordPage(
             is_declared=True,
@@ -238,12 +238,12 @@ class Copies:
         return copies.pack_fetched(await self._read_jobs(call))
 
     async def _read_jobs(self, call: Fetch) -> Fetched:
-        outbox = self._holdings.outbox
+        outbox = self._indexer.outbox
         assert outbox is not None
         raws: list[bytes] = []
         size = 0
         last = call.ranges[-1][1]
-        async for stored in self._holdings.archive.read(call.stream, Intervals.of(call.ranges)):
+        async for stored in self._indexer.reader.read(call.stream, Intervals.of(call.ranges)):
             bundle = stored.bundle
             is_held = outbox.held(call.stream).covers(bundle.first, bundle.last)
             if not (is_held and outbox.keys.is_acceptable(bundle.key_id, bundle.signed_at)):

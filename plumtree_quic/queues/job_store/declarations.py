@@ -12,7 +12,7 @@ from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import MessageId, member_key
 from plumtree_quic.instance_dirs import STORE_FILE, instance_directories
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import Declaration
+from plumtree_quic.messages.job_stores import Declaration
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.queues.job_store.saved_ledgers import SavedLedgers
 from plumtree_quic.queues.protocol.job_store.declared import DeclaredGroup

@@ -13,8 +13,8 @@ from plumtree_quic.messages.delays import due_ms_of
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.pubsub.encryption import Decrypter
-from plumtree_quic.queues.job_store.archive import DUE_NAME, Archive
 from plumtree_quic.queues.job_store.intake import MAX_WAIT_S
+from plumtree_quic.queues.job_store.retained import DUE_NAME, RetainedReader
 from plumtree_quic.queues.protocol.job_store.directory import Directory
 from plumtree_quic.queues.protocol.replica.sets import SeqSets
 
@@ -24,7 +24,7 @@ class Delays:
     """Headers are read late, so that most private jobs have finished, and need no decryption."""
 
     _directory: Directory
-    _archive: Archive
+    _reader: RetainedReader
     _decrypter: Decrypter
     _is_own: Callable[[Process], bool]
     # For the bundles that lack a topic key or a chunk, when to give up on that, in Unix ms.
@@ -37,14 +37,14 @@ class Delays:
             declared.pending.wake(now_ms)
         for group in self._directory.groups:
             group.wake_due(now_ms, time.monotonic())
-        if self._archive.unread:
+        if self._reader.unread:
             self._read(waiting, now_ms)
 
     def _read(self, waiting: SeqSets[Process], now_ms: int) -> None:
-        outbox = self._archive.outbox
+        outbox = self._reader.outbox
         assert outbox is not None
         sets = self._directory.pending_sets()
-        unread = self._archive.unread
+        unread = self._reader.unread
         deadlines = {}
         for key, bundle in list(unread.items()):
             stream, first = key
@@ -67,7 +67,7 @@ class Delays:
 
     def _is_incomplete(self, stream: Process, bundle: Bundle) -> bool:
         lacks_key = bool(self._decrypter.unreadable(bundle, lambda _: True))
-        return lacks_key or not self._archive.has(stream, bundle.whole_range)
+        return lacks_key or not self._reader.has(stream, bundle.whole_range)
 
     def _due_times(self, stream: Process, bundle: Bundle) -> Iterator[tuple[int, int]]:
         with contextlib.suppress(WireError):  # its delivery reports this

@@ -10,10 +10,10 @@ import attrs
 from plumtree_quic.errors import NotCovered
 from plumtree_quic.messages.builtin_names import topics_digest
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.queues.job_store.holdings import Holdings
+from plumtree_quic.queues.job_store.indexer import JobIndexer
 from plumtree_quic.queues.job_store.inquiries import Inquiries
 from plumtree_quic.queues.protocol.job_store.directory import Directory
-from plumtree_quic.queues.protocol.job_store.kept_group import CALL_TIMEOUT_S, KeptGroup
+from plumtree_quic.queues.protocol.job_store.offer_planner import CALL_TIMEOUT_S, OfferPlanner
 from plumtree_quic.queues.protocol.replica.sets import SeqSets, size_of
 
 logger = logging.getLogger("plumtree_quic")
@@ -29,10 +29,10 @@ class Departure:
     """
 
     _directory: Directory
-    _holdings: Holdings
+    _indexer: JobIndexer
     _inquiries: Inquiries
     _is_durable: bool
-    _wake: Callable[[KeptGroup], None]
+    _wake: Callable[[OfferPlanner], None]
     _began_at: float = inf
 
     @property
@@ -42,8 +42,8 @@ class Departure:
 
     def is_handing_over(self) -> bool:
         """Whether replicas or keepers may yet take over pending messages. This asks them."""
-        self._holdings.update_times()
-        if not self._holdings.is_loaded:
+        self._indexer.update_times()
+        if not self._indexer.is_loaded:
             return True  # it is not known yet what is pending
         now = time.monotonic()
         since = self._began_at = min(self._began_at, now)
@@ -68,7 +68,7 @@ class Departure:
             self._wake(group)
         return bool(groups)
 
-    def _may_take_over(self, group: KeptGroup, now: float) -> bool:
+    def _may_take_over(self, group: OfferPlanner, now: float) -> bool:
         since = self._began_at
         if not (group.replicas and group.ledger.pending):
             return False
@@ -86,7 +86,7 @@ class Departure:
         awaits_results &= bool(group.ledger.pending.awake)
         return awaits_results or (is_at_risk and not group.problem(now))
 
-    def _is_refused_by_all(self, group: KeptGroup) -> bool:
+    def _is_refused_by_all(self, group: OfferPlanner) -> bool:
         if not ((refused := group.refused_sets()) and all(refused)):
             return False
         at_risk = group.at_risk(self._began_at, claimed_since=self._began_at)
@@ -101,7 +101,7 @@ class Departure:
         """Report the jobs that stop with this node. Return an error if nobody has some of them."""
         has_asked = self._began_at < inf
         since = self._began_at if has_asked else time.monotonic() - CALL_TIMEOUT_S
-        at_risk: dict[KeptGroup, SeqSets[Process]] = {}
+        at_risk: dict[OfferPlanner, SeqSets[Process]] = {}
         for group in self._directory.groups:
             at_risk[group] = SeqSets()
             at_risk[group].merge(group.at_risk(since, claimed_since=self._began_at).items())
@@ -127,16 +127,16 @@ class Departure:
             self._directory.lost["dropped"] += ledger.failed.size() + ledger.unsettled.size()
         return error
 
-    def _rejected(self, group: KeptGroup) -> SeqSets[Process]:
+    def _rejected(self, group: OfferPlanner) -> SeqSets[Process]:
         """Return the jobs that count as failed. A replica has not been sent the expired ones."""
         rejected: SeqSets[Process] = SeqSets()
         for refused in group.refused_sets():
             for stream in refused:
-                available = self._holdings.archive.available(stream)
+                available = self._indexer.reader.available(stream)
                 rejected.add(stream, refused.inside(stream, available.ranges()))
         return rejected
 
-    def _find_stranded(self, at_risk: dict[KeptGroup, SeqSets[Process]]) -> NotCovered | None:
+    def _find_stranded(self, at_risk: dict[OfferPlanner, SeqSets[Process]]) -> NotCovered | None:
         """Publishing a job again is safe only if no group at all has taken it."""
         directory = self._directory
         taken = directory.host.taken.clone()
@@ -150,7 +150,7 @@ class Departure:
             candidates.append((declared.name, declared.declaration.topics, declared.pending))
         stranded: dict[str, SeqSets[Process]] = {}
         for name, topics, jobs in candidates:
-            own = [each for each in jobs if each in self._holdings.own]
+            own = [each for each in jobs if each in self._indexer.own]
             if own and not self._has_plain_group(topics):
                 sets = stranded.setdefault(name, SeqSets())
                 sets.merge((stream, jobs.outside(stream, [taken])) for stream in own)
@@ -181,7 +181,7 @@ class Departure:
                 ledger.declared = None
 
 
-def _log_unserved(group: KeptGroup, count: int, outcome: str) -> None:
+def _log_unserved(group: OfferPlanner, count: int, outcome: str) -> None:
     if count:
         logger.warning(
             "the node is stopping, and no replica of group %r has %d of its messages; %s",

@@ -17,13 +17,13 @@ from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.pubsub.broadcaster import Broadcaster
 from plumtree_quic.pubsub.encryption import Decrypter
-from plumtree_quic.queues.job_store.holdings import Holdings
+from plumtree_quic.queues.job_store.indexer import JobIndexer
 from plumtree_quic.queues.job_store.jobs import SLICE_IDS, Ids, Jobs
 from plumtree_quic.queues.job_store.outbox import SLICE_ROWS
 from plumtree_quic.queues.protocol.job_store.declared import DeclaredGroup
 from plumtree_quic.queues.protocol.job_store.directory import Directory
 from plumtree_quic.queues.protocol.job_store.group_jobs import GroupJobs
-from plumtree_quic.queues.protocol.job_store.kept_group import KeptGroup
+from plumtree_quic.queues.protocol.job_store.offer_planner import OfferPlanner
 from plumtree_quic.queues.protocol.replica.sets import SeqSets, size_of
 from plumtree_quic.security.policy import Policy
 
@@ -48,7 +48,7 @@ class FailedJobs:
     """`save` stores the ledgers, and returns once they are durable."""
 
     _directory: Directory
-    _holdings: Holdings
+    _indexer: JobIndexer
     _jobs: Jobs
     _policy: Callable[[], Policy]
     _save: Callable[[], Awaitable[None]]
@@ -67,14 +67,14 @@ class FailedJobs:
         for stream, ranges in self._find_undeliverable(declared.pending, groups):
             self._fail(declared, stream, ranges, _UNDELIVERABLE)
 
-    def fail_own_undeliverable(self, group: KeptGroup, now: float) -> None:
+    def fail_own_undeliverable(self, group: OfferPlanner, now: float) -> None:
         """Like `fail_undeliverable`, for this node's jobs that are not declared."""
         if group.ledger.pending and group.knows_what_is_held(now):
             for stream, ranges in self._find_undeliverable(group.ledger.pending, [group]):
                 self._fail_own(group, stream, ranges, _UNDELIVERABLE)
 
     def _find_undeliverable(
-        self, pending: SeqSets[Process], groups: Iterable[KeptGroup]
+        self, pending: SeqSets[Process], groups: Iterable[OfferPlanner]
     ) -> Iterator[tuple[Process, list[Range]]]:
         for stream in list(pending):
             if not self._is_deliverable(stream, pending[stream].lowest):
@@ -82,19 +82,19 @@ class FailedJobs:
                 seqs = islice(self._undeliverable(pending, stream, held), SLICE_ROWS)
                 yield stream, Intervals.of(seqs).ranges()
 
-    def fail_own_refused(self, group: KeptGroup, refused: Mapping[Process, list[Range]]) -> None:
+    def fail_own_refused(self, group: OfferPlanner, refused: Mapping[Process, list[Range]]) -> None:
         """Like `fail_refused`, for this node's jobs that are not declared."""
         for stream, ranges in refused.items():
             self._fail_own(group, stream, ranges, _REFUSED)
 
     def _fail_own(
-        self, group: KeptGroup, stream: Process, ranges: list[Range], reason: str
+        self, group: OfferPlanner, stream: Process, ranges: list[Range], reason: str
     ) -> None:
         ledger = group.ledger
-        if stream in self._holdings.own and (failed := ledger.fail(stream, ranges)):
+        if stream in self._indexer.own and (failed := ledger.fail(stream, ranges)):
             group.failed_at = time.monotonic()
             self._log(ledger.name, stream, failed, reason)
-            self._holdings.drop_unheld(ledger, ledger.failed)
+            self._indexer.drop_unheld(ledger, ledger.failed)
 
     def fail_refused(self, declared: DeclaredGroup, refused: Mapping[Process, list[Range]]) -> None:
         """Fail the jobs that one ledger's replicas have refused, unless another's hold them."""
@@ -120,7 +120,7 @@ class FailedJobs:
         for group in self._directory.groups:
             if (ledger := group.ledger).unlogged:
                 group.failed_at = time.monotonic()
-                self._holdings.drop_unheld(ledger, ledger.unlogged)
+                self._indexer.drop_unheld(ledger, ledger.unlogged)
                 self._log_new(ledger.name, ledger.unlogged)
 
     def _log_new(self, name: str, unlogged: SeqSets[Process]) -> None:
@@ -146,13 +146,13 @@ class FailedJobs:
                 yield seq, seq
 
     def _is_deliverable(self, stream: Process, seq: int) -> bool:
-        outbox = self._holdings.outbox
+        outbox = self._indexer.outbox
         assert outbox is not None
         if (row := outbox.row(stream, seq)) is None:
             return True
-        is_usable = stream in self._holdings.own and outbox.keys.has_keys(stream, row)
+        is_usable = stream in self._indexer.own and outbox.keys.has_keys(stream, row)
         # Another publisher's job was admitted with its key.
-        is_usable |= not (row.is_own or stream in self._holdings.own)
+        is_usable |= not (row.is_own or stream in self._indexer.own)
         return is_usable and outbox.keys.is_acceptable(row.key_id, row.signed_at)
 
     # --- operations -------------------------------------------------------------------------------
@@ -217,7 +217,7 @@ class FailedJobs:
                 jobs.clear_failed(stream, [(message.seq, message.seq)], is_retried=True)
                 count += 1
 
-            self._holdings.is_retrying = True
+            self._indexer.is_retrying = True
             try:
                 async for batch in self._jobs.batches(selected, decrypter):
                     self._batch = asyncio.gather(*map(retry_one, batch), return_exceptions=True)
@@ -226,7 +226,7 @@ class FailedJobs:
                     self._close_in_other_groups(name, retries)
                     retries.clear()
             finally:
-                self._holdings.is_retrying = False
+                self._indexer.is_retrying = False
             await self._finish(name, "published again", count)
             listed = self._directory.jobs_of(name).failed()
             left = (listed.inside(stream, seqs.ranges()) for stream, seqs in selected.items())
@@ -242,7 +242,7 @@ class FailedJobs:
 
     def _close_in_other_groups(self, name: str, retries: SeqSets[Process]) -> None:
         """Their workers skip these, but one that cannot decrypt them would leave them to fail."""
-        self._holdings.flush()
+        self._indexer.flush()
         for stream, seqs in retries.items():
             ranges = seqs.ranges()
             for declared in self._directory.declared.values():
@@ -255,7 +255,7 @@ class FailedJobs:
     def _is_trusted(self, jobs: GroupJobs, job: Message) -> bool:
         """Whether this node may sign a job again although no operator has named it."""
         stream = (member_key(job.origin), job.epoch)
-        outbox = self._holdings.outbox
+        outbox = self._indexer.outbox
         assert outbox is not None
         if (row := outbox.row(stream, job.seq)) is None:
             return False

@@ -24,7 +24,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.builtin_names import INQUIRY_HANDLER
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import (
+from plumtree_quic.messages.job_stores import (
     MAX_QUESTIONS,
     Inquiry,
     Progress,
@@ -32,18 +32,18 @@ from plumtree_quic.messages.keepers import (
 )
 from plumtree_quic.messages.keys import KeyRef
 from plumtree_quic.messages.signed import Range
-from plumtree_quic.queues.job_store.archive import Archive
+from plumtree_quic.queues.job_store.retained import RetainedReader
 from plumtree_quic.queues.protocol.job_store.directory import Directory
-from plumtree_quic.queues.protocol.job_store.kept_group import (
+from plumtree_quic.queues.protocol.job_store.ledger import Ledger
+from plumtree_quic.queues.protocol.job_store.offer_planner import (
     CALL_TIMEOUT_S,
     SWEEP_INTERVAL_S,
-    KeptGroup,
+    OfferPlanner,
 )
-from plumtree_quic.queues.protocol.job_store.ledger import Ledger
 from plumtree_quic.queues.protocol.job_store.other_keepers import answer_inquiry
 from plumtree_quic.queues.protocol.replica.sets import SeqSets
 from plumtree_quic.rpc.requests import OutgoingRequest, Requests
-from plumtree_quic.wire.keepers import pack_claim, pack_inquiry, read_claim, read_inquiry
+from plumtree_quic.wire.job_stores import pack_claim, pack_inquiry, read_claim, read_inquiry
 
 # Each sweep then sees a claim that is newer than the previous sweep.
 INTERVAL_S = SWEEP_INTERVAL_S / 2
@@ -61,14 +61,14 @@ class Inquiries:
     _streams: Streams
     _requests: Requests
     _directory: Directory
-    _archive: Archive
+    _reader: RetainedReader
     _confirmable: Callable[[Ledger, Process], Intervals]
-    _tasks: dict[tuple[KeptGroup, NodeId], asyncio.Task[None]] = attrs.field(factory=dict)
+    _tasks: dict[tuple[OfferPlanner, NodeId], asyncio.Task[None]] = attrs.field(factory=dict)
     # While this node stops, the keepers whose last call has failed.
-    _failed: set[tuple[KeptGroup, NodeId]] = attrs.field(factory=set)
+    _failed: set[tuple[OfferPlanner, NodeId]] = attrs.field(factory=set)
 
     def _is_trusted(self, ledger: Ledger, member: NodeId, stream: Process) -> bool:
-        origin = self._archive.origin_of(stream)
+        origin = self._reader.origin_of(stream)
         return ledger.names(member) or (origin is not None and origin.identity == member.identity)
 
     # --- asking -----------------------------------------------------------------------------------
@@ -82,7 +82,7 @@ class Inquiries:
             if group.ledger.expects_keepers and group.ledger.has_had_jobs:
                 self._ask_named(group, now)
 
-    def _ask_named(self, group: KeptGroup, now: float) -> None:
+    def _ask_named(self, group: OfferPlanner, now: float) -> None:
         ledger = group.ledger
         is_awaited = now < group.pace.waited_at + INTERVAL_S
         is_due = ledger.unsettled or (
@@ -96,7 +96,7 @@ class Inquiries:
             if now >= group.others.asked_at(keeper) + INTERVAL_S:
                 self._start(group, keeper)
 
-    def ask_before_stopping(self, group: KeptGroup, now: float) -> bool:
+    def ask_before_stopping(self, group: OfferPlanner, now: float) -> bool:
         """Ask about all pending and unsettled jobs. Return whether a keeper may yet claim them."""
         ledger = group.ledger
         keepers = self._keepers(ledger, [*ledger.pending, *ledger.unsettled])
@@ -121,14 +121,14 @@ class Inquiries:
             and (key in origins or member.identity in identities or ledger.names(member))
         ]
 
-    def _start(self, group: KeptGroup, keeper: NodeId, *, is_stopping: bool = False) -> None:
+    def _start(self, group: OfferPlanner, keeper: NodeId, *, is_stopping: bool = False) -> None:
         key = (group, keeper)
         if key not in self._tasks:
             task = self._tasks[key] = spawn(self._ask(group, keeper), name="keeper")
             task.add_done_callback(partial(self._on_done, key, is_stopping))
 
     def _on_done(
-        self, key: tuple[KeptGroup, NodeId], is_stopping: bool, task: asyncio.Task[None]
+        self, key: tuple[OfferPlanner, NodeId], is_stopping: bool, task: asyncio.Task[None]
     ) -> None:
         del self._tasks[key]
         try:
@@ -137,7 +137,7 @@ class Inquiries:
             if is_stopping:
                 self._failed.add(key)
 
-    async def _ask(self, group: KeptGroup, keeper: NodeId) -> None:
+    async def _ask(self, group: OfferPlanner, keeper: NodeId) -> None:
         ledger = group.ledger
         has_publishers = ledger.declared is not None and ledger.declared.has_publishers
         may_finish = not has_publishers or self._streams.has_local_identity(keeper)
@@ -208,10 +208,10 @@ class Inquiries:
             return bool(ledger.topics.find(topic)) and self._driver.keyring.get(ref) is None
 
         local_id = self._driver.node_id
-        origin = self._archive.origin_of(stream)
+        origin = self._reader.origin_of(stream)
         is_own = origin is not None and origin.identity == local_id.identity
         if is_own or self._driver.policy.may_relay(local_id):
-            return self._archive.deliverable(stream, lacks_key)
+            return self._reader.deliverable(stream, lacks_key)
         return Intervals()
 
 

@@ -16,9 +16,9 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Bundle, Range
-from plumtree_quic.queues.job_store.archive import Archive
 from plumtree_quic.queues.job_store.outbox import Outbox
 from plumtree_quic.queues.job_store.own_streams import OwnStreams
+from plumtree_quic.queues.job_store.retained import RetainedReader
 from plumtree_quic.queues.protocol.job_store.declared import DeclaredGroup
 from plumtree_quic.queues.protocol.job_store.directory import Directory
 from plumtree_quic.queues.protocol.job_store.ledger import TopicIndex
@@ -60,7 +60,7 @@ class Intake:
     _store: MessageStore
     _directory: Directory
     _own: OwnStreams
-    _archive: Archive
+    _reader: RetainedReader
     _outbox: Outbox
     waiting: SeqSets[Process] = attrs.field(factory=SeqSets)
     refused: SeqSets[tuple[str, Process]] = attrs.field(factory=SeqSets)
@@ -83,7 +83,7 @@ class Intake:
         return [each for each in groups if each.takes(origin, local_id) and _is_new(each, bundle)]
 
     def _is_taken(self, declared: DeclaredGroup, stream: Process) -> bool:
-        origin = self._archive.origin_of(stream)
+        origin = self._reader.origin_of(stream)
         return stream in declared.seen or declared.takes(origin, self._driver.node_id)
 
     def takes(self, stream: Process) -> bool:
@@ -251,7 +251,7 @@ class Intake:
             return
         key = _key_of(bundle)
         unit = self._units[key]
-        self._archive.index(bundle, unit.index)
+        self._reader.index(bundle, unit.index)
         unit.has_chunks = len(unit.firsts) == bundle.chunk_count
         self._check_complete(key, unit)
 
@@ -272,7 +272,7 @@ class Intake:
         if bundle.is_chunk:
             index[stream, bundle.topics[0]].add(span[0], span[0])
         else:
-            self._archive.index(bundle, index)
+            self._reader.index(bundle, index)
         for declared in dict.fromkeys(groups):
             jobs = (seqs for (_, topic), seqs in index.items() if declared.is_job(topic))
             key = (declared.name, stream)
@@ -318,7 +318,7 @@ class Intake:
                     declared.on_refused(INCOMPLETE, now, 1 if is_large else last - first + 1)
             self._release(key)
         for (name, stream), seqs in list(self.refused.items()):
-            oldest = self._archive.retained(stream).lowest
+            oldest = self._reader.retained(stream).lowest
             self.refused.remove((name, stream), [(1, oldest - 1 if oldest else seqs.highest)])
 
     def _has_stopped(self, stream: Process) -> bool:

@@ -19,7 +19,7 @@ from plumtree_quic.messages.signed import Range
 from plumtree_quic.observe.application import KeptGroupStats
 from plumtree_quic.pubsub.encryption import Decrypter
 from plumtree_quic.queues.job_store.declarations import undeclared_error, unknown_group_error
-from plumtree_quic.queues.job_store.holdings import Holdings
+from plumtree_quic.queues.job_store.indexer import JobIndexer
 from plumtree_quic.queues.protocol.job_store.declared import DeclaredGroup
 from plumtree_quic.queues.protocol.job_store.directory import Directory
 from plumtree_quic.queues.protocol.job_store.group_jobs import GroupJobs
@@ -47,7 +47,7 @@ class Jobs:
     """Changes nothing, and lets the event loop run however many jobs there are."""
 
     _directory: Directory
-    _holdings: Holdings
+    _indexer: JobIndexer
     _check_running: Callable[[], object]
 
     async def group(self, name: str) -> GroupJobs:
@@ -60,9 +60,9 @@ class Jobs:
             if not (jobs.declared or jobs.ledgers or name in ungreeted):
                 raise unknown_group_error(name)
             if all(each.is_loaded for each in ([jobs.declared] if jobs.declared else jobs.ledgers)):
-                self._holdings.update_times()
+                self._indexer.update_times()
                 for ledger in jobs.ledgers:
-                    self._holdings.drop_unheld(ledger, ledger.unlogged)
+                    self._indexer.drop_unheld(ledger, ledger.unlogged)
                 return jobs
             await asyncio.sleep(POLL_INTERVAL_S)
 
@@ -103,7 +103,7 @@ class Jobs:
             if len(found if must_be_failed else candidates) == len(found) == 1:
                 selected.add(found[0], span)
             elif found:
-                origins = sorted(str(self._holdings.archive.origin_of(at)) for at in candidates)
+                origins = sorted(str(self._indexer.reader.origin_of(at)) for at in candidates)
                 raise ConfigError(
                     f"the ID {quote(job_id)} fits jobs of {' and '.join(origins)}; write the "
                     "publisher's full node ID in place of its name; nothing was changed"
@@ -122,14 +122,14 @@ class Jobs:
         """Publishers with different identities can have the same name."""
         by_prefix = defaultdict(list)
         for stream in streams:
-            if (origin := self._holdings.archive.origin_of(stream)) is not None:
+            if (origin := self._indexer.reader.origin_of(stream)) is not None:
                 by_prefix[f"{origin.name}/{stream[1]}"].append(stream)
                 by_prefix[f"{origin}/{stream[1]}"].append(stream)
         return by_prefix
 
     def id_lines(self, stream: Process, ranges: Sequence[Range]) -> Iterator[list[str]]:
         """Yield the IDs for each log line, written in full so that a search finds them."""
-        origin = self._holdings.archive.origin_of(stream)
+        origin = self._indexer.reader.origin_of(stream)
         prefix = f"{origin.name if origin else 'unknown'}/{stream[1]}"
         ids = (f"{prefix}/{seq}" for first, last in ranges for seq in range(first, last + 1))
         ids_per_line = max(1, LOGGED_ID_CHARACTERS // len(f"{prefix}/{ranges[-1][1]} "))
@@ -167,7 +167,7 @@ class Jobs:
         for stream, seqs in jobs.clone().items():
             count = 0
             origin = None
-            async for stored in self._holdings.archive.read(stream, seqs):
+            async for stored in self._indexer.reader.read(stream, seqs):
                 bundle = stored.bundle
                 origin = origin or stored.origin  # each bundle has its own copy
                 spans = seqs.within(bundle.first, bundle.last)
@@ -209,7 +209,7 @@ class Jobs:
             for count, span in enumerate(unread.outside(stream, ()), 1):
                 ranges = [part for each in among for part in each.inside(stream, [span])]
                 # A pending job that was evicted may still be with a worker.
-                if ranges := [at for at in ranges if self._holdings.archive.has(stream, at)]:
+                if ranges := [at for at in ranges if self._indexer.reader.has(stream, at)]:
                     raise NotAllowed(
                         f"this node cannot read job {next(self.id_lines(stream, ranges))[0]}: its "
                         "policy does not allow it to read the topic, or it lacks the topic's key"
@@ -227,7 +227,7 @@ class Jobs:
         for stream in sorted(selected, key=lambda each: each[1]):
             seqs = selected[stream]
             chunks: dict[int, StoredBundle] = {}
-            async for stored in self._holdings.archive.read(stream, seqs):
+            async for stored in self._indexer.reader.read(stream, seqs):
                 if not stored.bundle.chunk_index:
                     chunks.clear()
                 chunks[stored.first] = stored

@@ -10,7 +10,7 @@ from plumtree_quic.driver.publish.publisher import CHUNK_BYTES
 from plumtree_quic.errors import OutboxFull
 from plumtree_quic.ids import NodeId
 from plumtree_quic.pubsub.broadcaster import OnSequenced
-from plumtree_quic.queues.job_store.holdings import Holdings
+from plumtree_quic.queues.job_store.indexer import JobIndexer
 from plumtree_quic.queues.protocol.job_store.directory import Directory
 from plumtree_quic.wire import MAX_PAYLOAD_BYTES
 
@@ -21,7 +21,7 @@ class OutboxLimit:
 
     _local_id: NodeId
     _directory: Directory
-    _holdings: Holdings
+    _indexer: JobIndexer
     _reserved_count: int = 0
     _reserved_bytes: int = 0
 
@@ -64,7 +64,7 @@ class OutboxLimit:
 
         def on_queued(first: int, last: int) -> None:
             release(last - first + 1)
-            self._holdings.on_queued(first, last)
+            self._indexer.on_queued(first, last)
             if on_sequenced is not None:
                 on_sequenced(first, last)
 
@@ -74,15 +74,15 @@ class OutboxLimit:
             release(len(payloads))
 
     def _check_room(self, name: str, count: int, size: int) -> None:
-        holdings = self._holdings
-        outbox = holdings.outbox
+        indexer = self._indexer
+        outbox = indexer.outbox
         assert outbox is not None
-        count += self._reserved_count + holdings.unbundled_count
+        count += self._reserved_count + indexer.unbundled_count
         size += self._reserved_bytes
         if outbox.has_room(count, size):
             return
-        holdings.flush()
-        holdings.update_outbox()
+        indexer.flush()
+        indexer.update_outbox()
         if not outbox.has_room(count, size):
             stats = outbox.stats()
             raise OutboxFull(

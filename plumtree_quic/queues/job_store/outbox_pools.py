@@ -7,7 +7,7 @@ import attrs
 
 from plumtree_quic import structs
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.queues.protocol.job_store.kept_group import KeptGroup
+from plumtree_quic.queues.protocol.job_store.offer_planner import OfferPlanner
 from plumtree_quic.queues.protocol.replica.sets import SeqSets
 from plumtree_quic.store.memory import ENTRY_OVERHEAD_BYTES
 from plumtree_quic.store.outbox import OutboxRow
@@ -22,7 +22,7 @@ class Failed(IntEnum):
     OTHER = 2
 
 
-Holders = frozenset[KeptGroup] | Failed
+Holders = frozenset[OfferPlanner] | Failed
 """The groups for which a row has pending jobs of this node, unless all of its jobs have failed."""
 NO_GROUP: Holders = frozenset()
 
@@ -41,7 +41,7 @@ class Pool:
     seqs: SeqSets[Process] = attrs.field(factory=SeqSets)
 
     @property
-    def groups(self) -> frozenset[KeptGroup]:
+    def groups(self) -> frozenset[OfferPlanner]:
         """The groups that have yet to finish its jobs."""
         return frozenset() if isinstance(self.holders, Failed) else self.holders
 
@@ -91,6 +91,6 @@ class Pools:
         pools = list(filter(is_counted, self))
         return sum(each.count for each in pools), sum(each.size for each in pools)
 
-    def usage_of(self, groups: set[KeptGroup]) -> tuple[int, int]:
+    def usage_of(self, groups: set[OfferPlanner]) -> tuple[int, int]:
         """Return the jobs and bytes that any of these groups has yet to finish."""
         return self.usage(lambda pool: not groups.isdisjoint(pool.groups))

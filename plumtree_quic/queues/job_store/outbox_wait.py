@@ -16,11 +16,11 @@ import attrs
 
 from plumtree_quic import structs
 from plumtree_quic.concurrency.waiters import Waiters
-from plumtree_quic.messages.keepers import MAX_AWAITED_GROUPS
-from plumtree_quic.queues.job_store.holdings import Holdings
+from plumtree_quic.messages.job_stores import MAX_AWAITED_GROUPS
+from plumtree_quic.queues.job_store.indexer import JobIndexer
 from plumtree_quic.queues.job_store.outbox_pools import Pool
 from plumtree_quic.queues.protocol.job_store.directory import Directory
-from plumtree_quic.queues.protocol.job_store.kept_group import KeptGroup
+from plumtree_quic.queues.protocol.job_store.offer_planner import OfferPlanner
 from plumtree_quic.queues.protocol.job_store.pace import WAITING_S
 from plumtree_quic.security.policy import Policy
 
@@ -41,7 +41,7 @@ class _Line:
     """The calls that wait with one topic, sorted by ticket. Only the first of them polls."""
 
     turns: list[tuple[int, asyncio.Event]] = attrs.field(factory=list)
-    awaited: Collection[KeptGroup] = ()
+    awaited: Collection[OfferPlanner] = ()
 
 
 @attrs.define(eq=False, repr=False)
@@ -59,14 +59,14 @@ class OutboxWait:
     """
 
     _directory: Directory
-    _holdings: Holdings
+    _indexer: JobIndexer
     _policy: Callable[[], Policy]
     _calling_group: Callable[[], str]
     _is_open: Callable[[], bool]
-    _wake: Callable[[KeptGroup], None]
+    _wake: Callable[[OfferPlanner], None]
     _answered: Waiters
     is_active: bool = False
-    _full: Collection[KeptGroup] = ()
+    _full: Collection[OfferPlanner] = ()
     # By topic and calling group, so that a call that must go ahead is not behind one that must not.
     _lines: dict[str, dict[str, _Line]] = attrs.field(factory=dict)
     _refreshed_at: float = -inf
@@ -81,11 +81,11 @@ class OutboxWait:
             (CYCLE_SHARE if at.pace.is_in_cycle(now) else inf for at in working), default=1.0
         )
 
-    def _is_working(self, group: KeptGroup, now: float) -> bool:
+    def _is_working(self, group: OfferPlanner, now: float) -> bool:
         """Whether waiting for a group would make room. Sleeping jobs make none for a long time."""
         pending = group.ledger.pending
         if pending.asleep and not pending.awake:
-            outbox = self._holdings.outbox
+            outbox = self._indexer.outbox
             assert outbox is not None
             asleep = outbox.pools.usage(lambda pool: pool.is_postponed and group in pool.groups)
             if 2 * outbox.share_of(*asleep) > outbox.share_of(*outbox.pools.usage_of({group})):
@@ -94,13 +94,13 @@ class OutboxWait:
 
     def update(self) -> None:
         """Find the working groups that may not get more jobs."""
-        outbox = self._holdings.outbox
+        outbox = self._indexer.outbox
         assert outbox is not None
         self._full = list(self._find_full()) if outbox.undeclared_share >= _TIGHT_SHARE else ()
         self.is_active = bool(self._full or self._lines)
 
-    def _find_full(self) -> Iterator[KeptGroup]:
-        outbox = self._holdings.outbox
+    def _find_full(self) -> Iterator[OfferPlanner]:
+        outbox = self._indexer.outbox
         assert outbox is not None
         now = time.monotonic()
         working = {at for pool in outbox.pools for at in pool.groups if self._is_working(at, now)}
@@ -110,7 +110,7 @@ class OutboxWait:
             if outbox.share_of(*usage) >= MAX_MULTIPLE * free_share:
                 yield group
 
-    def _blocking(self, topic: str, caller: str) -> list[KeptGroup]:
+    def _blocking(self, topic: str, caller: str) -> list[OfferPlanner]:
         now = time.monotonic()
         blocking = []
         for group in self._full:
@@ -125,7 +125,7 @@ class OutboxWait:
                 blocking.append(group)
         return blocking
 
-    def _may_delay(self, group: KeptGroup, topic: str) -> bool:
+    def _may_delay(self, group: OfferPlanner, topic: str) -> bool:
         """Any member can advertise a group, so one that is declared has its topics to itself."""
         directory = self._directory
         if not self._policy().may_read(group.ledger.identity, topic):
@@ -135,7 +135,7 @@ class OutboxWait:
         declared = [each for each in directory.groups if self._has_keepers(each, topic)]
         return not declared or group in declared
 
-    def _has_keepers(self, group: KeptGroup, topic: str) -> bool:
+    def _has_keepers(self, group: OfferPlanner, topic: str) -> bool:
         """Anyone can claim to be a keeper, but a real one may relay, and publish retries."""
         ledger = group.ledger
         if not (ledger.has_keeper_with_publishers and ledger.topics.find(topic)):
@@ -196,7 +196,7 @@ class OutboxWait:
             if not lines:
                 del self._lines[topic]
 
-    async def _poll(self, groups: Collection[KeptGroup]) -> None:
+    async def _poll(self, groups: Collection[OfferPlanner]) -> None:
         now = time.monotonic()
         for group in groups:
             group.pace.waited_at = now
@@ -214,8 +214,8 @@ class OutboxWait:
         """Apply what no answer reports: confirmations by keepers, and groups that have hung."""
         if (now := time.monotonic()) >= self._refreshed_at + POLL_INTERVAL_S:
             self._refreshed_at = now
-            self._holdings.flush()
-            self._holdings.update_outbox()
+            self._indexer.flush()
+            self._indexer.update_outbox()
 
     def waits_for(self, caller: str) -> tuple[str, ...]:
         """Return `Answer.waits_for` for one of this node's groups."""

@@ -7,8 +7,8 @@ import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import MAX_FORMER_IDS, Offer
-from plumtree_quic.queues.job_store.archive import Archive
+from plumtree_quic.messages.job_stores import MAX_FORMER_IDS, Offer
+from plumtree_quic.queues.job_store.retained import RetainedReader
 from plumtree_quic.queues.job_store.saved_ledgers import SavedLedgers
 
 
@@ -48,14 +48,14 @@ class OwnStreams:
             self._former_ids[member_key(origin)] = origin
         return is_former
 
-    async def search(self, archive: Archive) -> None:
+    async def search(self, reader: RetainedReader) -> None:
         """Find the IDs that were not saved: by a custom store, by 0.3.0, or because of a crash."""
         identity = self._local_id.identity
-        for stream in sorted(archive.streams(), key=lambda each: -each[1]):
-            origin = archive.origin_of(stream)
+        for stream in sorted(reader.streams(), key=lambda each: -each[1]):
+            origin = reader.origin_of(stream)
             if stream in self or (origin is not None and origin.identity != identity):
                 continue
-            stored = await anext(archive.read(stream, archive.retained(stream)), None)
+            stored = await anext(reader.read(stream, reader.retained(stream)), None)
             # Only a bundle from the store has an offset and a hop count.
             if stored and stored.at and not stored.hop and self._add_former(stored.origin):
                 self._publishers[stream[0]] = stored.origin

@@ -14,12 +14,12 @@ from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import SavedLedger
+from plumtree_quic.messages.job_stores import SavedLedger
 from plumtree_quic.queues.protocol.job_store.declared import DeclaredGroup
 from plumtree_quic.queues.protocol.job_store.directory import Directory
 from plumtree_quic.store.contract import LedgerStore
 from plumtree_quic.store.outbox import OutboxStore
-from plumtree_quic.wire.keepers import (
+from plumtree_quic.wire.job_stores import (
     pack_ledger,
     pack_node_ids,
     read_ledger,

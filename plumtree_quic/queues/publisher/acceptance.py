@@ -14,9 +14,13 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.builtin_names import subject_of
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.queues.job_store.keeper import Keeper
-from plumtree_quic.queues.protocol.job_store.kept_group import DROPPED, POLL_INTERVAL_S, KeptGroup
+from plumtree_quic.queues.job_store.job_store import JobStore
 from plumtree_quic.queues.protocol.job_store.ledger import Ledger
+from plumtree_quic.queues.protocol.job_store.offer_planner import (
+    DROPPED,
+    POLL_INTERVAL_S,
+    OfferPlanner,
+)
 
 # The delay between the questions doubles from this, until the keeper's own polls are as quick.
 INITIAL_DELAY_S = 0.001
@@ -35,7 +39,7 @@ _Messages = tuple[Process, int, int]  # a stream, and the first and last number
 class Acceptance:
     """`check_running` raises once the node has stopped."""
 
-    _keeper: Keeper
+    _job_store: JobStore
     _streams: Streams
     _check_running: Callable[[], object]
     _letters_wait_from: dict[str, float] = attrs.field(factory=dict)  # by the sending group
@@ -61,27 +65,29 @@ class Acceptance:
                 return f"{reason}; this node still keeps it, so a retry can create a duplicate"
             delay_s = await self._ask(groups, delay_s, remaining_s)
 
-    async def _ask(self, groups: Sequence[KeptGroup], delay_s: float, remaining_s: float) -> float:
+    async def _ask(
+        self, groups: Sequence[OfferPlanner], delay_s: float, remaining_s: float
+    ) -> float:
         """Wait for an answer, and return the delay for the next time."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(min(remaining_s, POLL_INTERVAL_S)):
                 if delay_s < POLL_INTERVAL_S:
                     await asyncio.sleep(delay_s)
                     for group in groups:
-                        self._keeper.wake(group)
-                await self._keeper.answered.wait()
+                        self._job_store.wake(group)
+                await self._job_store.answered.wait()
         return min(2 * delay_s or INITIAL_DELAY_S, POLL_INTERVAL_S)
 
     async def is_letter_taken(self, sender: str, topic: str, messages: _Messages) -> bool:
         """Return whether a worker of any durable group but `sender` soon accepts a dead letter."""
-        directory = self._keeper.directory
+        directory = self._job_store.directory
         now = time.monotonic()
         may_wait = now >= self._letters_wait_from.get(sender, -inf)
         deadline = now + LETTER_TIMEOUT_S if may_wait else now
         delay_s = 0.0
         while True:
             self._check_running()
-            self._keeper.holdings.flush()
+            self._job_store.indexer.flush()
             readers = (each for each in directory.groups if each.ledger.name != sender)
             groups = [each for each in readers if _reads(each, topic)]
             reasons = [each.refusal(*messages) for each in groups]
@@ -98,11 +104,11 @@ class Acceptance:
 
     def _check(
         self, name: str, counts: Callable[[NodeId], object], topic: str, messages: _Messages
-    ) -> tuple[str, list[KeptGroup]]:
+    ) -> tuple[str, list[OfferPlanner]]:
         """Return a reason, and the groups to ask. Every identity that counts must accept."""
         self._check_running()
-        self._keeper.holdings.flush()
-        directory = self._keeper.directory
+        self._job_store.indexer.flush()
+        directory = self._job_store.directory
         for handler, identity in sorted(directory.unknown | directory.refused):
             if subject_of(handler) == name and counts(identity):
                 return f"this node has no ledger for {identity}; see its health", []
@@ -132,11 +138,11 @@ class Acceptance:
     def _is_evicted(self, messages: _Messages) -> bool:
         """A message that is still buffered is not retained either, but has not been seen yet."""
         stream, first, last = messages
-        is_retained = self._keeper.holdings.archive.has(stream, (first, last))
+        is_retained = self._job_store.indexer.reader.has(stream, (first, last))
         return not is_retained and self._streams.last_seen().get(stream, 0) >= last
 
 
-def _reads(group: KeptGroup, topic: str) -> bool:
+def _reads(group: OfferPlanner, topic: str) -> bool:
     """Any member can advertise a group, but only one that may read a letter can take it."""
     ledger = group.ledger
     is_taken = bool(group.replicas) and ledger.takes(topic)

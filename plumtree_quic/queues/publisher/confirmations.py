@@ -31,7 +31,7 @@ from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.builtin_names import CONFIRM_HANDLER
 from plumtree_quic.messages.copies import Confirm, Verdict
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import MAX_RANGES
+from plumtree_quic.messages.job_stores import MAX_RANGES
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.observe.confirmations import ConfirmationMonitor, MonitoredCall
 from plumtree_quic.proto.effects import Superseded

@@ -9,7 +9,7 @@ import attrs
 
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.queues.protocol.replica.backlog import Parcel
-from plumtree_quic.queues.protocol.replica.members import Members
+from plumtree_quic.queues.protocol.replica.members import ReplicaContext
 from plumtree_quic.queues.protocol.replica.replica import Replica
 from plumtree_quic.queues.protocol.replica.sets import SeqSets, size_of
 
@@ -24,7 +24,7 @@ class DeferredJobs:
     """Call `check` every second. `is_kept` tells whether someone will still offer a stream."""
 
     _replica: Replica
-    _members: Members
+    _members: ReplicaContext
     _is_kept: Callable[[Process], bool]
     _jobs: SeqSets[Process] = attrs.field(factory=SeqSets)
     _gone_at: dict[Process, float] = attrs.field(factory=dict)

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 import attrs
 
 from plumtree_quic.api.work import WorkOptions
-from plumtree_quic.messages.keepers import ANCIENT, Age, Shape
+from plumtree_quic.messages.job_stores import ANCIENT, Age, Shape
 
 if TYPE_CHECKING:
     from plumtree_quic.queues.discovery import Discovery

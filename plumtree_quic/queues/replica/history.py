@@ -17,7 +17,7 @@ from plumtree_quic.pubsub.encryption import Matches
 from plumtree_quic.queues.replica.skipped import SkippedJobs
 from plumtree_quic.security.cert_cache import CLOCK_SKEW_MS
 from plumtree_quic.store.contract import StoredBundle
-from plumtree_quic.wire.keepers import declared_topics
+from plumtree_quic.wire.job_stores import declared_topics
 
 
 @attrs.define(eq=False, repr=False)

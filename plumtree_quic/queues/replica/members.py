@@ -28,7 +28,7 @@ MAX_CACHED_RELEASES = 4_096
 
 @attrs.define(eq=False, repr=False)
 class GroupMembers:
-    """Implements `Members`. `patterns` match replicas besides this node's own identity.
+    """Implements `ReplicaContext`. `patterns` match replicas besides this node's own identity.
 
     Attributes:
         split_from: a member whose group has the same name, but other topics or key, and does not
@@ -77,11 +77,11 @@ class GroupMembers:
         return known is not None and known.record.has_handler(OUTBOX_PREFIX + self._group)
 
     def local(self) -> tuple[NodeId, int]:
-        """See `Members`."""
+        """See `ReplicaContext`."""
         return self._driver.node_id, self._driver.epoch
 
     def advertisers(self) -> Sequence[Process]:
-        """See `Members`."""
+        """See `ReplicaContext`."""
         if self._advertisers is None:
             self._advertisers = self._scan()
         replicas = [*self._advertisers, (self._local_key, self._driver.epoch)]
@@ -141,14 +141,14 @@ class GroupMembers:
         return is_allowed
 
     def resolve(self, process: Process) -> NodeId | None:
-        """See `Members`."""
+        """See `ReplicaContext`."""
         member = self._driver.members.get(process[0])
         if member is None or member.record.epoch != process[1] or self.is_gone(process):
             return None
         return member.node_id
 
     def is_gone(self, process: Process) -> bool:
-        """See `Members`."""
+        """See `ReplicaContext`."""
         member = self._driver.members.get(process[0])
         epoch = process[1]
         if member is None:
@@ -159,22 +159,22 @@ class GroupMembers:
         return has_ended or not self.is_allowed(member.node_id)
 
     def has_left(self, process: Process) -> bool:
-        """See `Members`."""
+        """See `ReplicaContext`."""
         member = self._driver.members.get(process[0])
         if member is None or member.record.epoch != process[1]:
             return False
         return member.state is MemberState.LEFT
 
     def rtt_s(self, member: NodeId) -> float:
-        """See `Members`."""
+        """See `ReplicaContext`."""
         return self._driver.direct.rtt_s(member)
 
     def may_read(self, member: NodeId, topic: str) -> bool:
-        """See `Members`."""
+        """See `ReplicaContext`."""
         return self._driver.policy.may_read(member, topic)
 
     def may_receive(self, member: NodeId, topic: str, audience: Audience) -> bool:
-        """See `Members`."""
+        """See `ReplicaContext`."""
         policy = self._driver.policy
         if policy is not self._policy or len(self._releases) >= MAX_CACHED_RELEASES:
             self._policy = policy

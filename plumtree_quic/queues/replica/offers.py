@@ -13,7 +13,7 @@ from plumtree_quic.driver.driver import Driver
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.builtin_names import COPIES_PREFIX, OUTBOX_PREFIX, UNKEPT_PREFIX
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import Offer
+from plumtree_quic.messages.job_stores import Offer
 from plumtree_quic.messages.signed import Bundle, Record
 from plumtree_quic.queues.protocol.job_store.ledger import admits
 from plumtree_quic.queues.protocol.replica.answers import FULL_SHARE, Answers, restrict
@@ -24,7 +24,7 @@ from plumtree_quic.queues.replica.description import Description
 from plumtree_quic.queues.replica.parcels import Parcels
 from plumtree_quic.queues.replica.results import Results
 from plumtree_quic.rates import TokenBucket
-from plumtree_quic.wire.keepers import pack_answer, read_offer
+from plumtree_quic.wire.job_stores import pack_answer, read_offer
 from plumtree_quic.wire.values import MAX_SEQ
 
 logger = logging.getLogger("plumtree_quic")

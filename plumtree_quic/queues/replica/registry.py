@@ -10,7 +10,7 @@ import attrs
 from plumtree_quic.concurrency.loop_thread import current_caller
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.observe.application import DROP_REASONS
-from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.observe.callback_health import HealthIssue
 from plumtree_quic.queues.protocol.replica.isolation import Isolation
 from plumtree_quic.rpc.handlers import Handlers
 
@@ -73,10 +73,10 @@ class Groups:
                 reasons.append(f"group {group.name!r} is waiting for the key of a private message")
         return tuple(reasons)
 
-    def health_issues(self, now: float) -> list[CallbackIssue]:
+    def health_issues(self, now: float) -> list[HealthIssue]:
         """Return the groups' health issues for `Node.health`. Thread-safe."""
         return [
-            CallbackIssue(f"group {group.name!r}", problem=problem)
+            HealthIssue(f"group {group.name!r}", problem=problem)
             for group in self
             for problem in group.problems(now)
         ]

@@ -18,7 +18,7 @@ from plumtree_quic.driver.driver import Driver
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.builtin_names import OUTBOX_PREFIX
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import Offer
+from plumtree_quic.messages.job_stores import Offer
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.queues.protocol.replica.backlog import StreamState
 from plumtree_quic.queues.protocol.replica.replica import Replica

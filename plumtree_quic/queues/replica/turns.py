@@ -16,7 +16,7 @@ from plumtree_quic.errors import NotAllowed, PlumtreeError
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.builtin_names import keep_name_for, turn_name_for
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import Answer, Shape
+from plumtree_quic.messages.job_stores import Answer, Shape
 from plumtree_quic.queues.protocol.replica.answers import progress_of
 from plumtree_quic.queues.protocol.replica.backlog import Entry
 from plumtree_quic.queues.protocol.replica.hold import Hold
@@ -26,7 +26,7 @@ from plumtree_quic.queues.replica.members import GroupMembers
 from plumtree_quic.queues.replica.parcels import Parcels
 from plumtree_quic.rpc.requests import OutgoingRequest, Requests
 from plumtree_quic.runtime.supervisor import SupervisedTask
-from plumtree_quic.wire.keepers import pack_answer, pack_offer, read_answer, read_offer
+from plumtree_quic.wire.job_stores import pack_answer, pack_offer, read_answer, read_offer
 
 logger = logging.getLogger("plumtree_quic")
 

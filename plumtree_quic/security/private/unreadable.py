@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator
 from plumtree_quic.config.pattern_intersection import intersect_patterns, is_literal
 from plumtree_quic.config.patterns import compile_patterns
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages.keepers import Declaration
+from plumtree_quic.messages.job_stores import Declaration
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.rules import TOPIC_ACTIONS
 

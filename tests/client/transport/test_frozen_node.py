@@ -10,7 +10,7 @@ import socket
 import pytest
 
 from plumtree_quic import AsyncClient, Client, LinkError, ReplyLost, TimedOut
-from plumtree_quic.client.transport import driver
+from plumtree_quic.client.transport import client_io
 from tests.rigs import virtual_time
 from tests.rigs.stub_nodes import MAX_PAYLOAD_BYTES, StubHost
 
@@ -334,13 +334,13 @@ def test_slow_hello_counts_while_other_nodes_are_tried(host, first, monkeypatch,
             node.close()
     with Client(host.directory, timeout=3) as client:
         assert client.broadcast(b"").id.origin == first.id
-        assert len(client._get_connection().driver.sockets) == 1
+        assert len(client._get_connection().io.sockets) == 1
 
 
 @pytest.mark.parametrize("size", [0, MAX_PAYLOAD_BYTES], ids=["ping", "probe"])
 def test_successor_on_the_same_path_takes_over(host, blocking, first, second, monkeypatch, size):
     # All stubs run in this process, so give each connection a different peer.
-    monkeypatch.setattr(driver, "peer_pid", id)
+    monkeypatch.setattr(client_io, "peer_pid", id)
     first.freeze()
     second.path.replace(first.path)
     with pytest.raises(ReplyLost):
@@ -356,4 +356,4 @@ def test_close_does_not_wait_for_a_frozen_node(host, blocking, first):
     connection = blocking._get_connection()
     blocking.close()
     assert host.now == closed_at
-    assert connection.driver._all_sockets() == []
+    assert connection.io._all_sockets() == []

@@ -143,7 +143,7 @@ def interrupt():
     with Client(sys.argv[1], timeout=50) as observer:
         while observer.request_any(b"", handler="running") != b"1":
             pass
-    with client._connections[os.getpid()].driver._lock:
+    with client._connections[os.getpid()].io._lock:
         pass  # the main thread has finished sending, and now only waits
     signal.pthread_kill(threading.main_thread().ident, signal.SIGALRM)
 signal.signal(signal.SIGALRM, stop)

@@ -164,7 +164,7 @@ async def test_leave_waits_shutdown_timeout_for_an_unresponsive_peer(pki):
         _, pending = await asyncio.wait([leaving], timeout=1)
         assert pending
         # `leave` defers cancellation, and would only return once b is declared failed.
-        a._lifecycle.abort()
+        a._runtime.abort()
         await asyncio.wait([leaving])
 
 

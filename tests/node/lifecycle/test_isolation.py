@@ -285,7 +285,7 @@ async def test_task_cancelled_between_restarts_stays_stopped():
 def test_health_reports_a_stopped_event_loop(pki):
     node = BlockingNode(quic(pki), listen="127.0.0.1:0")
     node.start()
-    loop, socket = inside.loop(node._node), node._node._lifecycle.parts.driver._socket
+    loop, socket = inside.loop(node._node), node._node._runtime.parts.driver._socket
     loop.call_soon_threadsafe(socket.close)
     node._stop_thread()
     assert node.health().status is HealthStatus.UNHEALTHY

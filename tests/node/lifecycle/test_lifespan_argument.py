@@ -12,7 +12,7 @@ import pytest
 
 from plumtree_quic import ConfigError, PlumtreeConfig
 from plumtree_quic.node import run
-from plumtree_quic.node.node import lifecycle_of
+from plumtree_quic.node.node import runtime_of
 from plumtree_quic.testing import cluster
 from tests.rigs.durable import logged
 from tests.rigs.nodes import node
@@ -48,7 +48,7 @@ class Pool:
 
 def serve(service, main, lifespan):
     """`Node.run` on the running loop, which returns the error instead of raising it."""
-    return run._run(service, lifecycle_of(service), main, lifespan)
+    return run._run(service, runtime_of(service), main, lifespan)
 
 
 def test_sigterm_closes_the_pool_after_the_backlog(pki):

@@ -14,7 +14,7 @@ import pytest
 from plumtree_quic import Node, NodeClosed
 from plumtree_quic.concurrency.fork import setup_lock
 from plumtree_quic.net.engine import selftest
-from plumtree_quic.node.lifecycle import Lifecycle
+from plumtree_quic.node.lifecycle import NodeRuntime
 from plumtree_quic.runtime.state_dir import StateDir
 from plumtree_quic.security.certs import DevCa
 from tests.rigs.forks import idle_child
@@ -88,7 +88,11 @@ def test_state_directory_is_read_and_written_in_a_thread(observe):
     steps = observe("map", "group", **settings)
     assert steps >= {"open lock", "import sqlite3", "open epoch.new", "fsync"}
     steps = observe("map", "group", **settings)
-    assert steps >= {"open epoch", "open flags.map", "import plumtree_quic.queues.job_store.keeper"}
+    assert steps >= {
+        "open epoch",
+        "open flags.map",
+        "import plumtree_quic.queues.job_store.job_store",
+    }
 
 
 async def test_nodes_that_start_together_run_one_self_test(pki, monkeypatch):
@@ -105,7 +109,7 @@ async def test_nodes_that_start_together_run_one_self_test(pki, monkeypatch):
 def paused_step(request, monkeypatch):
     """Pauses a threaded startup step at its end. Returns the events (reached, resume)."""
     reached, resume = threading.Event(), threading.Event()
-    step = getattr(Lifecycle, request.param)
+    step = getattr(NodeRuntime, request.param)
 
     def pause(*args, **kwargs):
         result = step(*args, **kwargs)
@@ -113,7 +117,7 @@ def paused_step(request, monkeypatch):
         assert resume.wait(WAIT_S)
         return result
 
-    monkeypatch.setattr(Lifecycle, request.param, pause)
+    monkeypatch.setattr(NodeRuntime, request.param, pause)
     yield reached, resume
     resume.set()
 

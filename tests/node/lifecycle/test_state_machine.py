@@ -66,7 +66,7 @@ class Run:
         return self.stop_calls[:1] == ["leave"] and "drain" not in self.stop_calls
 
 
-class Lifecycle(RuleBasedStateMachine):
+class NodeRuntime(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
         self.steps, self.numbers = queue.SimpleQueue(), itertools.count()
@@ -241,7 +241,7 @@ class Lifecycle(RuleBasedStateMachine):
             assert not run.failures
             assert run.published <= self.received
             assert state_of(run.node, self.office) is MemberState.LEFT
-        assert not [task for task in asyncio.all_tasks() if "Lifecycle.start" in task.get_name()]
+        assert not [task for task in asyncio.all_tasks() if "NodeRuntime.start" in task.get_name()]
 
     @on_loop
     async def finish(self):
@@ -255,4 +255,4 @@ class Lifecycle(RuleBasedStateMachine):
 @pytest.mark.slow
 def test_lifecycle_contract_holds_for_any_order_of_calls():
     options = settings(max_examples=40, stateful_step_count=15, derandomize=True)
-    run_state_machine_as_test(Lifecycle, settings=options)
+    run_state_machine_as_test(NodeRuntime, settings=options)

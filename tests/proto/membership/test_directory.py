@@ -9,7 +9,7 @@ import pytest
 from plumtree_quic import PlumtreeConfig
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages.signed import MemberState
-from plumtree_quic.proto.membership.directory import Directory
+from plumtree_quic.proto.membership.directory import InitialMembers
 from plumtree_quic.proto.membership.members import MemberTable
 from plumtree_quic.proto.overlay.neighbors import Overlay
 from tests.rigs.membership import node_id, record
@@ -33,7 +33,7 @@ def discovered(records):
 
 
 def shared(records):
-    return MemberTable(records[0], lambda: WALL_MS, Directory(records))
+    return MemberTable(records[0], lambda: WALL_MS, InitialMembers(records))
 
 
 def test_table_with_a_directory_equals_one_built_member_by_member(records):
@@ -47,7 +47,7 @@ def test_table_with_a_directory_equals_one_built_member_by_member(records):
 
 
 def test_changes_do_not_leak_between_nodes_sharing_a_directory(records):
-    directory = Directory(records)
+    directory = InitialMembers(records)
     one = MemberTable(records[0], lambda: WALL_MS, directory)
     other = MemberTable(records[1], lambda: WALL_MS, directory)
     before = other.bucket_hashes()
@@ -78,7 +78,7 @@ def test_removed_member_can_be_added_again(records):
 
 def test_overlay_with_a_directory_selects_the_same_neighbors(records):
     config = PlumtreeConfig.lan()
-    directory = Directory(records)
+    directory = InitialMembers(records)
     ours = Overlay(node_id("n00"), config, Random(1), directory)
     ours.start(0.0)
     theirs = Overlay(node_id("n00"), config, Random(1))
@@ -94,7 +94,7 @@ def test_overlay_with_a_directory_selects_the_same_neighbors(records):
 
 def test_overlay_changes_do_not_modify_the_directory(records):
     config = PlumtreeConfig.lan()
-    directory = Directory(records)
+    directory = InitialMembers(records)
     before = copy.deepcopy((directory.ring_members(5), directory.addresses, directory.zones))
     overlay = Overlay(node_id("n00"), config, Random(1), directory)
     overlay.start(0.0)
@@ -108,7 +108,7 @@ def test_overlay_changes_do_not_modify_the_directory(records):
 def test_overlay_reads_zones_from_the_directory(records):
     zoned = [attrs.evolve(each, zone=f"z{number % 3}") for number, each in enumerate(records)]
     config = PlumtreeConfig.lan(zone="z0")
-    ours = Overlay(node_id("n00"), config, Random(1), Directory(zoned))
+    ours = Overlay(node_id("n00"), config, Random(1), InitialMembers(zoned))
     ours.start(0.0)
     theirs = Overlay(node_id("n00"), config, Random(1))
     for each in zoned:

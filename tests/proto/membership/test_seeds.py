@@ -17,13 +17,13 @@ from plumtree_quic.proto.membership.seeds import (
     MAX_REDIRECT_BACKOFF_S,
     MAX_REDIRECTS,
     MAX_SEED_BACKOFF_S,
-    Seeds,
+    SeedSchedule,
 )
 from tests.rigs.membership import node_id
 
 
 def seeds(*own, seed=1):
-    return Seeds(own or ("me:1",), Random(seed))
+    return SeedSchedule(own or ("me:1",), Random(seed))
 
 
 def run_timers(dialer, until, now=0.0, fail=True):
@@ -216,7 +216,7 @@ def test_many_dead_targets_share_one_dial_per_second_without_starvation():
 
 
 def test_dead_non_neighbor_is_redialed_once_an_hour():
-    dialer = Seeds(("me:1",), Random(1), None, lambda each: each == node_id("near"))
+    dialer = SeedSchedule(("me:1",), Random(1), None, lambda each: each == node_id("near"))
     for name in ("near", "far"):
         dialer.on_member_alive(node_id(name), (f"{name}:1",))
         dialer.on_member_dead(node_id(name), 0.0)
@@ -263,7 +263,7 @@ def test_dead_member_is_redialed_with_backoff_up_to_five_minutes():
 
 @pytest.mark.parametrize("ttl_s", [30.0, 120.0, 3_600.0])
 def test_dead_member_is_redialed_more_often_as_the_cache_ttl_runs_out(ttl_s):
-    dialer = Seeds(("me:1",), Random(1), cache_ttl_s=ttl_s)
+    dialer = SeedSchedule(("me:1",), Random(1), cache_ttl_s=ttl_s)
     dialer.on_member_alive(node_id("a"), ("a:1",))
     dialer.on_member_dead(node_id("a"), 0.0)
     times = [when for when, _ in run_timers(dialer, ttl_s + 3_600.0)]

@@ -75,7 +75,7 @@ async def test_returning_instance_interrupts_the_adoption(tmp_path, make_web, mo
     async with make_web() as first:
         await until(is_halfway.is_set)
         async with make_web() as second:
-            assert second._lifecycle.state_dir_path.name == "worker-2"
+            assert second._runtime.state_dir_path.name == "worker-2"
             assert (jobs(first), jobs(second)) == (JOBS // 2, JOBS // 2)
 
 
@@ -121,7 +121,7 @@ async def test_child_that_is_forked_during_adoption_keeps_no_lock(make_web, monk
         async with make_web() as first:
             await until(lambda: jobs(first) == JOBS)
             async with make_web() as second:
-                assert second._lifecycle.state_dir_path.name == "worker-2"
+                assert second._runtime.state_dir_path.name == "worker-2"
     finally:
         for descriptor in (wait_fd, exit_fd, ready_fd, started_fd):
             os.close(descriptor)

@@ -150,7 +150,7 @@ async def test_made_up_instances_evict_only_their_own_identity(tmp_path, caplog,
     monkeypatch.setattr(skipped, "MAX_RANGES", 10)
     async with new_shop(tmp_path) as shop:
         (worker,) = await shop.add(1)
-        jobs = skipped.SkippedJobs(worker.node._lifecycle.state.driver(), "g")
+        jobs = skipped.SkippedJobs(worker.node._runtime.state.driver(), "g")
         now = time.monotonic()
 
         def skip(name, seq=1, epoch=1):

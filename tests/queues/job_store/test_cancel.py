@@ -189,7 +189,7 @@ async def test_id_that_fits_two_publishers_needs_the_full_node_id():
         twin = MessageId(NodeId(genuine.origin.replace("/node/", "/eu/")), genuine.epoch, 1)
         assert await keeper.cancel_pending("g", [twin]) == 0
         # Now the keeper has a job of that publisher too.
-        archive = keeper._keeper("g").holdings.archive
+        archive = keeper._keeper("g").indexer.reader
         stream = (b"x" * 16, twin.epoch)
         record_of(keeper).adopt(stream, [(1, 1)], [(1, 1)], ())
         origin_of = archive.origin_of
@@ -383,7 +383,7 @@ async def test_crashed_worker_does_not_keep_the_call_waiting():
 async def test_node_that_has_just_started_waits_until_it_sees_the_workers():
     async with cluster(1) as net:
         shop = await declaring(net, **KEYLESS)
-        disk = shop.web._lifecycle.state.store
+        disk = shop.web._runtime.state.store
         gate = hold(shop)
         (worker,) = await shop.add(1)
         await burst(shop, 10)

@@ -24,7 +24,7 @@ from plumtree_quic.messages.builtin_names import (
     INQUIRY_HANDLER,
 )
 from plumtree_quic.messages.copies import Compare, Confirm, Fetch
-from plumtree_quic.messages.keepers import Progress
+from plumtree_quic.messages.job_stores import Progress
 from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.queues.job_store import copies as copies_module
 from plumtree_quic.queues.job_store import intake
@@ -33,7 +33,7 @@ from plumtree_quic.queues.protocol.job_store import declared as declared_module
 from plumtree_quic.rpc.builtins import Builtin
 from plumtree_quic.testing import cluster
 from plumtree_quic.wire import copies
-from plumtree_quic.wire.keepers import pack_claim
+from plumtree_quic.wire.job_stores import pack_claim
 from tests.rigs import inside
 from tests.rigs.copies import DECLARATION, KEEPER, Disk, Vault, call, epoch_of, record_of
 from tests.rigs.durable import kept, logged, number_of, problems, stream_of
@@ -725,7 +725,7 @@ async def test_health_recommends_unsynced_writes_only_without_publishers(publish
     async with cluster(0) as net:
         keeper = await Vault(net).keeper("a", publishers=publishers)
         await asyncio.sleep(3)
-        keeper._lifecycle.state.driver().counters.store_full += 1
+        keeper._runtime.state.driver().counters.store_full += 1
         await asyncio.sleep(3)
         [reason] = (each for each in keeper.health().reasons if "a faster disk" in each)
         assert ("synchronous" in reason) == (publishers is None)
@@ -1018,7 +1018,7 @@ async def test_other_named_keeper_cannot_close_a_job_through_a_claim():
         everything = ((1, 3),)
         claim = pack_claim([Progress(stream_of(vault.web), 1, 3, (), everything)])
         inside.handlers(archive).add_unadvertised(INQUIRY_HANDLER, Builtin(bool, lambda *_: claim))
-        keeper = vault.keepers["a"]._lifecycle.groups.discovery.keeper
+        keeper = vault.keepers["a"]._runtime.queues.discovery.job_store
         await keeper._inquiries._ask(keeper.directory.groups[0], archive.id)
         assert vault.counts("pending") == [3]
 
@@ -1032,7 +1032,7 @@ async def test_publisher_does_not_report_a_failed_job_as_handled():
         await asyncio.sleep(3)
         await vault.web.broadcast_many([b"0", b"1"], "orders")
         await asyncio.sleep(3)
-        (group,) = vault.web._lifecycle.groups.discovery.keeper.directory.groups
+        (group,) = vault.web._runtime.queues.discovery.job_store.directory.groups
         stream = stream_of(vault.web)
         index = {(stream, "orders"): Intervals.of([(1, 2)])}
         assert group.finished_in(stream, 1, index, is_own=True) == [(2, 2)]

@@ -9,7 +9,7 @@ import pytest
 
 from plumtree_quic import ConfigError, Node, NotAllowed
 from plumtree_quic.queues.adoption import adoption
-from plumtree_quic.queues.job_store.holdings import Holdings
+from plumtree_quic.queues.job_store.indexer import JobIndexer
 from tests.rigs.durable import kept, problems
 from tests.rigs.keeper_site import (
     GROUP,
@@ -77,7 +77,7 @@ async def test_corrected_keeper_copies_the_jobs_that_it_saw_under_a_mistyped_top
     await web.shutdown()
     await mistyped.shutdown()
     with monkeypatch.context() as patch:
-        patch.setattr(Holdings, "load", lambda _: asyncio.Event().wait())
+        patch.setattr(JobIndexer, "load", lambda _: asyncio.Event().wait())
         interrupted = await site.keeper("b")
         await interrupted._keeper(GROUP).save_now()
         shutil.copytree(

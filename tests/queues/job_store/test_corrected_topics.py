@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from plumtree_quic import ConfigError
-from plumtree_quic.queues.job_store.holdings import Holdings
+from plumtree_quic.queues.job_store.indexer import JobIndexer
 from plumtree_quic.queues.job_store.saved_ledgers import SavedLedgers
 from plumtree_quic.testing import cluster
 from tests.rigs.copies import DECLARATION, KEEPER, Disk, Vault, record_of
@@ -38,7 +38,7 @@ async def test_corrected_keeper_copies_the_jobs_of_the_others(monkeypatch, how, 
         await asyncio.sleep(15)
         if how == "crash":
             with monkeypatch.context() as patch:
-                patch.setattr(Holdings, "load", lambda _: asyncio.Event().wait())
+                patch.setattr(JobIndexer, "load", lambda _: asyncio.Event().wait())
                 await vault.keeper("c")
                 await asyncio.sleep(10)
                 vault.kill("c")
@@ -91,7 +91,7 @@ async def test_closed_jobs_stay_closed(monkeypatch, crashes):
         assert await vault.keepers["a"].cancel_pending("g") == 2
         if crashes:
             with monkeypatch.context() as patch:
-                patch.setattr(Holdings, "load", lambda _: asyncio.Event().wait())
+                patch.setattr(JobIndexer, "load", lambda _: asyncio.Event().wait())
                 await vault.keeper("a", topics=["orders", "refund"])
                 vault.kill("a")
         keeper = await vault.keeper("a", topics=BOTH)

@@ -6,7 +6,7 @@ import time
 import pytest
 
 from plumtree_quic import ConfigError, MemoryStore
-from plumtree_quic.queues.job_store import keeper, saved_ledgers
+from plumtree_quic.queues.job_store import job_store, saved_ledgers
 from plumtree_quic.queues.protocol.job_store import directory, lifetime, notice_table
 from plumtree_quic.queues.replica.offers import Offers
 from tests.rigs.copies import Disk
@@ -33,7 +33,7 @@ def _short_minutes(monkeypatch):
         (directory, "MIN_KEPT_S"),
         (notice_table, "MIN_REFRESH_INTERVAL_MS"),
         (notice_table, "REFRESH_JITTER_MS"),
-        (keeper, "RESTART_GRACE_S"),
+        (job_store, "RESTART_GRACE_S"),
         (saved_ledgers, "SEEN_INTERVAL_S"),
     ):
         monkeypatch.setattr(module, name, getattr(module, name) * MINUTE // 60)

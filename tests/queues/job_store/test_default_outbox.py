@@ -140,7 +140,7 @@ async def test_node_that_meets_no_group_starts_no_keeper():
         await burst(web, range(10))
         assert await net.finish("billing", 10) == list(range(10))
         assert keeper_of(web) is None
-        assert web._lifecycle.broadcaster.outbox_wait is None
+        assert web._runtime.broadcaster.outbox_wait is None
 
 
 @virtual
@@ -170,7 +170,7 @@ async def test_eviction_takes_dead_letters_then_failed_jobs_then_those_without_w
         assert await counts() == [0, 5, 10]
         await burst(web, range(30, 40))
         assert (await counts())[:2] == [0, 0]
-        outbox = keeper_of(web).holdings.outbox
+        outbox = keeper_of(web).indexer.outbox
         assert outbox.held(*outbox.streams()).ranges() == [(6, 10), (31, 70)]
         assert outbox_jobs(web) == OUTBOX_JOBS
         assert web.stats()["kept_dropped"] == 20

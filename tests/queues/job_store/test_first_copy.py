@@ -7,7 +7,7 @@ import pytest
 
 from plumtree_quic.admin import reports
 from plumtree_quic.observe.readiness import STARTUP_UNREADY_S
-from plumtree_quic.queues.job_store.holdings import Holdings
+from plumtree_quic.queues.job_store.indexer import JobIndexer
 from plumtree_quic.testing import cluster
 from tests.rigs.copies import KEEPER, Disk, Vault
 from tests.rigs.durable import kept, logged, problems
@@ -111,7 +111,7 @@ async def test_keeper_goes_on_waiting_while_its_only_source_restarts():
 async def test_keeper_waits_for_a_live_one_that_does_not_answer():
     async with cluster(0) as net:
         vault = await with_jobs(net)
-        vault.keepers["c"]._lifecycle.groups.discovery.keeper.copies.close()
+        vault.keepers["c"]._runtime.queues.discovery.job_store.copies.close()
         keeper = await vault.keeper("a", Disk())
         await asyncio.sleep(100)
         assert keeper.readiness() == ("group 'g' has yet to be compared with keeper#c",)
@@ -137,7 +137,7 @@ async def test_ready_keeper_stays_ready_when_it_falls_behind_or_meets_another():
 @virtual
 async def test_each_job_is_fetched_once_and_a_slow_disk_delays_nothing(monkeypatch, read_s):
     fetched = []
-    add_fetched = Holdings.add_fetched
+    add_fetched = JobIndexer.add_fetched
 
     def count(self, declared, page, **options):
         fetched.extend(page)
@@ -156,7 +156,7 @@ async def test_each_job_is_fetched_once_and_a_slow_disk_delays_nothing(monkeypat
             net.crash(web)
         await asyncio.sleep(10)
         vault.disks["a"].read_s, vault.disks["b"].read_s = read_s
-        monkeypatch.setattr(Holdings, "add_fetched", count)
+        monkeypatch.setattr(JobIndexer, "add_fetched", count)
         keeper = await vault.keeper("c")
         assert await seconds_until_ready(keeper) < (30 if all(read_s) else 3.5)
         assert kept(keeper).pending == 18

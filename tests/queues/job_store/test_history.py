@@ -7,7 +7,7 @@ import pytest
 
 from plumtree_quic import GiveUp, MemoryStore
 from plumtree_quic.driver.clocks import wall_ms
-from plumtree_quic.queues.job_store.keeper import Keeper
+from plumtree_quic.queues.job_store.job_store import JobStore
 from tests.rigs.durable import kept
 from tests.rigs.instances import ADOPTED_S, Disk, instances, stop
 from tests.rigs.private import policy_text, virtual
@@ -86,7 +86,7 @@ async def test_new_jobs_do_not_overtake_those_that_were_left_to_the_publisher(
         await shop.add(2)
         await open_kiosk(shop)
         with monkeypatch.context() as patch:
-            patch.setattr(Keeper, "set_advertisers", lambda *_: None)
+            patch.setattr(JobStore, "set_advertisers", lambda *_: None)
             await shop.publish(10, node=await shop.start(1), interval_s=0.2)
         await asyncio.sleep(3)
         assert_handled_once(shop)

@@ -9,7 +9,7 @@ import pytest
 from plumtree_quic import HandlerBusy, MemoryStore, PlumtreeConfig, wire
 from plumtree_quic.messages.builtin_names import KEEP_PREFIX
 from plumtree_quic.messages.groups import ForwardedBundle, Mark, Suspicion
-from plumtree_quic.messages.keepers import Question
+from plumtree_quic.messages.job_stores import Question
 from plumtree_quic.queues.protocol.job_store import directory
 from plumtree_quic.queues.protocol.job_store.ledger import Ledger
 from plumtree_quic.queues.protocol.replica import answers
@@ -18,7 +18,7 @@ from plumtree_quic.queues.protocol.replica.witnesses import MAX_WAIT_S
 from plumtree_quic.queues.replica import offers
 from plumtree_quic.security.signatures import SignatureKind
 from plumtree_quic.testing import cluster
-from plumtree_quic.wire.keepers import pack_answer
+from plumtree_quic.wire.job_stores import pack_answer
 from tests.rigs import inside
 from tests.rigs.durable import Shop, kept, key_of, logged, offer, problems, refusal, stream_of
 from tests.rigs.private import policy_text, virtual
@@ -31,7 +31,7 @@ async def start_impostor(net, name="evil", *, is_reachable=True, **options):
     node = net.node(name)
     worker = Worker(node, **{"durable": True, "key": key_of, "replicas": "/**"} | options)
     if not is_reachable:
-        builtins = node._lifecycle.rpc.handlers._builtins.by_name
+        builtins = node._runtime.rpc.handlers._builtins.by_name
         for handler in [each for each in builtins if each.startswith(KEEP_PREFIX)]:
             builtins[handler] = attrs.evolve(builtins[handler], allows=lambda _: False)
     await node.start()
@@ -185,7 +185,7 @@ async def test_keeper_that_never_confirms_announcements_is_soon_ignored():
         shop, evil = Shop(net, call_s=0), net[0]
         await shop.open()
         (worker,) = await shop.add(1)
-        evil._lifecycle.groups.discovery._start_keeper().close()
+        evil._runtime.queues.discovery._start_job_store().close()
         mark = Mark(stream_of(evil), (b"x" * 16, 1), Suspicion.SUSPECT)
 
         async def stall():
@@ -292,7 +292,7 @@ async def test_identity_is_not_believed_once_the_replicas_that_admitted_it_are_g
         await asyncio.sleep(3)
         await shop.stop(lenient)
         await asyncio.sleep(3)
-        groups = web._lifecycle.groups.discovery.keeper.directory.groups
+        groups = web._runtime.queues.discovery.job_store.directory.groups
         assert [len(each.replicas) for each in groups] == [1, 1]
 
 

@@ -15,9 +15,9 @@ from plumtree_quic import (
     PlumtreeConfig,
 )
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages.keepers import MAX_FORMER_IDS, Answer, Shape
-from plumtree_quic.queues.protocol.job_store.kept_group import KeptGroup
+from plumtree_quic.messages.job_stores import MAX_FORMER_IDS, Answer, Shape
 from plumtree_quic.queues.protocol.job_store.ledger import Ledger
+from plumtree_quic.queues.protocol.job_store.offer_planner import OfferPlanner
 from plumtree_quic.queues.protocol.replica.sets import SeqSets
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
@@ -60,7 +60,7 @@ async def test_idle_group_causes_no_calls(monkeypatch):
         await shop.add()
         await shop.publish(5)
         await asyncio.sleep(5)
-        monkeypatch.setattr(web._lifecycle.groups.discovery.keeper, "_requests", None)
+        monkeypatch.setattr(web._runtime.queues.discovery.job_store, "_requests", None)
         await web.broadcast(b"", "other")
         await asyncio.sleep(100)
         assert web.health().reasons == ()
@@ -124,7 +124,7 @@ async def test_keeper_that_cannot_reach_any_replica_is_degraded():
     async with cluster(1) as net:
         shop = Shop(net)
         (worker,) = await shop.add(1)
-        builtins = worker.node._lifecycle.rpc.handlers._builtins.by_name
+        builtins = worker.node._runtime.rpc.handlers._builtins.by_name
         hidden = {name: builtins.pop(name) for name in list(builtins) if name.startswith("keep")}
         web = await shop.open()
         assert "no ledger for spiffe://test/node/billing" in await refusal(await shop.publish(1))
@@ -461,14 +461,16 @@ async def test_message_without_a_key_does_not_hold_up_a_recovery(private):
 @virtual
 async def test_courier_sleeps_once_a_recovery_is_over(monkeypatch):
     async with cluster(1) as net:
-        shop, wakeups, choose = Shop(net, call_s=0.5), [], KeptGroup.choose
+        shop, wakeups, choose = Shop(net, call_s=0.5), [], OfferPlanner.choose
         await shop.open()
         await shop.add(1)
         await shop.publish(4, interval_s=0.1)
         shop.crash()
         await shop.add(1)
         await asyncio.sleep(30)
-        monkeypatch.setattr(KeptGroup, "choose", lambda *args: wakeups.append(1) or choose(*args))
+        monkeypatch.setattr(
+            OfferPlanner, "choose", lambda *args: wakeups.append(1) or choose(*args)
+        )
         await asyncio.sleep(5)
         assert (shop.missing, len(wakeups)) == ([], 0)
 
@@ -580,7 +582,7 @@ async def test_keeper_that_is_named_while_it_loads_a_ledger_keeps_all_messages(m
 
 @virtual
 async def test_replica_cannot_keep_unlimited_expired_messages_pending(monkeypatch):
-    monkeypatch.setattr("plumtree_quic.queues.protocol.job_store.kept_group.MAX_HELD_RANGES", 5)
+    monkeypatch.setattr("plumtree_quic.queues.protocol.job_store.offer_planner.MAX_HELD_RANGES", 5)
     async with cluster(1) as net:
         shop = Shop(net, call_s=1_000)
         web = await shop.open(store=None, config=expiring(120))
@@ -611,7 +613,7 @@ def test_keeper_stays_with_a_leaving_replica_before_it_tries_a_doubtful_one(has_
     identity = NodeId.parse("spiffe://test/node/billing")
     ids = {crashed: NodeId.parse(f"{identity}#1"), leaving: NodeId.parse(f"{identity}#2")}
     ledger = Ledger("keep:g:00000000", identity, Shape(("orders",), (), False), Counter())
-    group = KeptGroup(ledger, b"web", 0.0, last_heard=leaving)
+    group = OfferPlanner(ledger, b"web", 0.0, last_heard=leaving)
     group.set_replicas(ids, 0.0)
     if has_failed:
         group.on_failure(crashed, 0.0)
@@ -629,7 +631,7 @@ def test_large_message_is_offered_although_later_ones_were_offered_before_its_la
     identity = NodeId.parse("spiffe://test/node/billing")
     ledger = Ledger("keep:g:00000000", identity, Shape(("orders",), (), False), Counter())
     ledger.finish_loading(1)
-    group = KeptGroup(ledger, b"web", 0.0)
+    group = OfferPlanner(ledger, b"web", 0.0)
     group.set_replicas({replica: identity}, 0.0)
 
     def add(*seqs):

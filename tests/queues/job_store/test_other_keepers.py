@@ -7,11 +7,11 @@ import pytest
 from plumtree_quic import MemoryStore, PlumtreeConfig
 from plumtree_quic.errors import NoHandler
 from plumtree_quic.messages.builtin_names import INQUIRY_HANDLER
-from plumtree_quic.messages.keepers import MAX_RANGES, Inquiry, Question
+from plumtree_quic.messages.job_stores import MAX_RANGES, Inquiry, Question
 from plumtree_quic.queues.protocol.job_store.other_keepers import CLAIM_TIMEOUT_S
 from plumtree_quic.rpc.requests import OutgoingRequest
 from plumtree_quic.testing import cluster
-from plumtree_quic.wire.keepers import pack_inquiry, read_claim
+from plumtree_quic.wire.job_stores import pack_inquiry, read_claim
 from tests.queues.job_store.test_keepers import stop
 from tests.rigs.copies import Disk
 from tests.rigs.durable import Shop, expiring, kept, stream_of
@@ -30,7 +30,7 @@ def disk():
 
 
 def keeper_of(node):
-    return node._lifecycle.groups.discovery.keeper
+    return node._runtime.queues.discovery.job_store
 
 
 async def begin_outage(
@@ -146,7 +146,7 @@ async def test_loss_is_reported_if_the_other_keeper_cannot_help(why, reason, tmp
         if why == "never got them":
             filter_frames(archive, lambda _, frame: not hasattr(frame, "bundle"))
         elif why == "is older":
-            archive._lifecycle.rpc.handlers._builtins.unadvertised.clear()
+            archive._runtime.rpc.handlers._builtins.unadvertised.clear()
         await shop.publish(COUNT)
         await (asyncio.sleep(OUTAGE_S) if reason == "kept_expired" else stop(shop.web))
         assert shop.losses[reason] == COUNT
@@ -164,7 +164,7 @@ async def test_keeper_answers_only_the_publisher_and_only_about_the_same_group()
             questions = (Question(stream_of(shop.web), 1, 100),)
             inquiry = Inquiry(ledger.handler, identity, ("/**",), questions)
             request = OutgoingRequest(INQUIRY_HANDLER, pack_inquiry(inquiry), b"", 5.0)
-            reply = await caller._lifecycle.rpc.requests.request(target.id, request)
+            reply = await caller._runtime.rpc.requests.request(target.id, request)
             return [each.held for each in read_claim(reply)]
 
         assert await held(shop.web) == [((2, COUNT + 1),)]

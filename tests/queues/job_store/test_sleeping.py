@@ -16,7 +16,7 @@ from plumtree_quic.security import cert_cache
 from plumtree_quic.security.cert_cache import SignatureVerdict
 from plumtree_quic.sim.keys import SimCertificateCache
 from plumtree_quic.testing import cluster
-from plumtree_quic.wire.keepers import read_offer
+from plumtree_quic.wire.job_stores import read_offer
 from tests.queues.job_store.test_declared import skip_time
 from tests.rigs import inside
 from tests.rigs.copies import KEEPER, Disk, Vault
@@ -258,7 +258,7 @@ async def test_publisher_hears_that_too_many_jobs_sleep_and_forgets_it():
             if count:
                 await delay(shop, 60, count)
             await asyncio.sleep(seconds)
-            (group,) = web._lifecycle.groups.discovery.keeper.directory.groups
+            (group,) = web._runtime.queues.discovery.job_store.directory.groups
             refusals.append(group.refuses_delays(time.monotonic()))
         assert refusals == [False, True, False]
 

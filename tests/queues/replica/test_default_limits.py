@@ -42,7 +42,7 @@ async def test_group_behind_a_relay_works_like_a_plain_one(caplog):
         assert not [each for each in web.health().reasons if "group" in each]
         assert "cannot connect to any replica of group 'g'" in caplog.text
         assert not worker.group.is_kept_by_publisher(
-            (member_key(web.id), web._lifecycle.state.driver().epoch)
+            (member_key(web.id), web._runtime.state.driver().epoch)
         )
         await worker.stop()
         await start(net, "w#2", handled=handled)

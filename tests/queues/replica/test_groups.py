@@ -31,7 +31,7 @@ LARGE = PlumtreeConfig.lan(max_message_size=1 << 20)
 
 async def send_report(sender, worker, payload):
     request = OutgoingRequest(worker.group.handler, payload, b"", 5.0)
-    return await sender._lifecycle.rpc.requests.request(worker.node.id, request)
+    return await sender._runtime.rpc.requests.request(worker.node.id, request)
 
 
 def report_from(sender, worker, **fields):

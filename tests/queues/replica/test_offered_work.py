@@ -41,7 +41,7 @@ def bundle_of(node, first, count=1, *, age_s=0, kind=SignatureKind.BUNDLE):
 
 async def publish_retry(node, payload, topic):
     headers = wire.pack_headers({"replay.group": "billing"})
-    await node._lifecycle.broadcaster._send((payload,), topic, b"", headers, None, None, None)
+    await node._runtime.broadcaster._send((payload,), topic, b"", headers, None, None, None)
 
 
 async def fail_once(worker, message):

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages.keepers import Declaration
+from plumtree_quic.messages.job_stores import Declaration
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.private.unreadable import unreadable_topics
 

@@ -277,7 +277,7 @@ class Deployment:
     def _has_joined(self, node):
         # A node that is cut off becomes ready on its own, but its messages would reach nobody.
         # As for `Node.ready`, a keeper may still be copying. It must have finished by the end.
-        is_ready = not node._lifecycle.readiness()
+        is_ready = not node._runtime.readiness()
         return is_ready and (node.id.name in (HUB, WITNESS) or WITNESS in _alive(node))
 
     async def stop(self, process, drained_s=None):
@@ -341,7 +341,7 @@ class Deployment:
             if process.is_serving and process.role != "spy":
                 reasons = node.health().reasons
                 if is_final:
-                    reasons += node._lifecycle.groups.keeper_readiness()
+                    reasons += node._runtime.queues.keeper_readiness()
                 self.history.health.append(HealthSample(process, self.now(), reasons, is_final))
 
     def _inspect(self, process):

@@ -50,7 +50,7 @@ class Instances:
 
     def _hand_over_slot(self, process, node):
         if process.name in INSTANCES:
-            node._lifecycle.state.slot = self._slots.pop(process.name)
+            node._runtime.state.slot = self._slots.pop(process.name)
 
     def _name_of(self, directory):
         return next(name for name, path in self._paths.items() if path == directory)

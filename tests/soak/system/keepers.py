@@ -10,7 +10,7 @@ from math import inf
 
 import attrs
 
-from plumtree_quic.queues.protocol.job_store.kept_group import CALL_TIMEOUT_S
+from plumtree_quic.queues.protocol.job_store.offer_planner import CALL_TIMEOUT_S
 from tests.soak.system import events
 from tests.soak.system.history import GROUP, SPREAD_S, WITNESS
 from tests.soak.system.plan import ARCHIVE, INSTANCES, KEEPERS, WORK_RETENTION_S

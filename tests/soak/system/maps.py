@@ -240,7 +240,7 @@ class PrivateMap(PublicMap):
     def _extend_audiences(self):
         """An instance of an author's identity admits readers on loading or a new policy."""
         for process, node in self._deployment.nodes.items():
-            if process not in self._maps or node._lifecycle.parts is None:
+            if process not in self._maps or node._runtime.parts is None:
                 continue
             policy = inside.driver(node).admission.policy
             is_new = policy is not self._policies.get(process)

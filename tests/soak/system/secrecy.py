@@ -155,7 +155,7 @@ class Secrecy:
         deployment, history = self._deployment, self._history
         while True:
             for process, node in deployment.nodes.items():
-                if process.role == "spy" or node._lifecycle.parts is None:
+                if process.role == "spy" or node._runtime.parts is None:
                     continue
                 for name, topic in deployment.policies.version_of(inside.policy(node)).denials():
                     self._note_denial(history.denials[name, topic], name)

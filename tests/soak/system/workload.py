@@ -32,7 +32,7 @@ from plumtree_quic import (
 )
 from plumtree_quic.driver.clocks import wall_ms
 from plumtree_quic.messages.delays import DUE_HEADER
-from plumtree_quic.queues.protocol.job_store.kept_group import DROPPED
+from plumtree_quic.queues.protocol.job_store.offer_planner import DROPPED
 from plumtree_quic.queues.protocol.replica.replica import Replica
 from plumtree_quic.queues.protocol.replica.schedule import Schedule
 from plumtree_quic.rpc.routing import Router
@@ -254,7 +254,7 @@ class Workload:
 
     def _watch_backlog(self, process, node):
         """Record what enters a replica's backlog. `on_deliver` misses what keepers send."""
-        for group in node._lifecycle.groups:
+        for group in node._runtime.queues:
             backlog = group.replica.backlog
             backlog.entries = _Entries(process.held, backlog.entries)
 
@@ -267,7 +267,7 @@ class Workload:
         processes = {}
 
         def register(process, node):
-            for group in node._lifecycle.groups if process.role == "worker" else ():
+            for group in node._runtime.queues if process.role == "worker" else ():
                 processes[group.replica._schedule] = process
                 process.job_counts = group.replica.counts
 
@@ -295,7 +295,7 @@ class Workload:
         deployment.patches.enter_context(mock.patch.object(Schedule, "rest", record_rest))
 
     def _note_backlog(self, process, node):
-        for group in node._lifecycle.groups:
+        for group in node._runtime.queues:
             process.backlog.update(each.message.id for each in group.replica.backlog.all_entries())
 
     def _watch_bundles(self, process, node):

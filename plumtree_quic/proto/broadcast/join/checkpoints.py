@@ -24,14 +24,14 @@ from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.broadcast import MAX_CHECKPOINT_RANGES, Checkpoint, DigestEntry
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.broadcast.missing import StreamKey
-from plumtree_quic.proto.broadcast.streams import Origin, Streams
+from plumtree_quic.proto.broadcast.streams import Origin, StreamTable
 
 # Limits what a joining node is sent to about 400 KB. Not tuned.
 MAX_CHECKPOINTS = 32
 
 
 def make_checkpoint(
-    streams: Streams, until: float, held_from: Mapping[StreamKey, int]
+    streams: StreamTable, until: float, held_from: Mapping[StreamKey, int]
 ) -> Checkpoint:
     """List the messages that arrived before `until`, recent origins first.
 

@@ -20,7 +20,7 @@ from plumtree_quic.proto.broadcast.join.absences import RETURN_WINDOW_S
 from plumtree_quic.proto.broadcast.links import TreeLinks
 from plumtree_quic.proto.broadcast.lost_ends import MAX_COUNT, LostEnds
 from plumtree_quic.proto.broadcast.missing import StreamKey
-from plumtree_quic.proto.broadcast.streams import MAX_GAPS, Streams
+from plumtree_quic.proto.broadcast.streams import MAX_GAPS, StreamTable
 from plumtree_quic.proto.broadcast.sync.anti_entropy import AntiEntropy
 from plumtree_quic.proto.broadcast.sync.pull import Puller
 from plumtree_quic.proto.effects import Effect
@@ -59,7 +59,7 @@ class Refetcher:
         check_at: when to call `check`; inf if nothing is awaited.
     """
 
-    _streams: Streams
+    _streams: StreamTable
     _links: TreeLinks
     _sync: AntiEntropy
     _puller: Puller

@@ -14,7 +14,7 @@ from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.broadcast.links import TreeLinks
 from plumtree_quic.proto.broadcast.missing import StreamKey
-from plumtree_quic.proto.broadcast.streams import MAX_GAPS, Streams
+from plumtree_quic.proto.broadcast.streams import MAX_GAPS, StreamTable
 from plumtree_quic.proto.broadcast.sync.anti_entropy import MAX_SYNC_DELAY_S, AntiEntropy
 from plumtree_quic.proto.effects import Effect
 
@@ -33,7 +33,7 @@ class SplitMessages:
         check_at: when to call `check`; inf if nothing is being fetched.
     """
 
-    _streams: Streams
+    _streams: StreamTable
     _links: TreeLinks
     _sync: AntiEntropy
     _first_offered: Callable[[StreamKey], float]

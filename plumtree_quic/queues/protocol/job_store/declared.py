@@ -17,7 +17,7 @@ from plumtree_quic.config.patterns import PatternTree, Topic, compile_patterns
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import Declaration
+from plumtree_quic.messages.job_stores import Declaration
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.queues.protocol.job_store.ledger import Ledger, TopicIndex, admits
 from plumtree_quic.queues.protocol.job_store.peers import Peers

@@ -24,12 +24,12 @@ from plumtree_quic.messages.builtin_names import (
     topics_digest,
 )
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import MAX_KEPT_S, Declaration, SavedLedger, Shape
+from plumtree_quic.messages.job_stores import MAX_KEPT_S, Declaration, SavedLedger, Shape
 from plumtree_quic.queues.protocol.job_store.declared import DeclaredGroup
 from plumtree_quic.queues.protocol.job_store.group_jobs import GroupJobs
-from plumtree_quic.queues.protocol.job_store.kept_group import KeptGroup
 from plumtree_quic.queues.protocol.job_store.ledger import Host, Ledger, admits
 from plumtree_quic.queues.protocol.job_store.lifetime import MIN_KEPT_S, earliest, kept_for_s
+from plumtree_quic.queues.protocol.job_store.offer_planner import OfferPlanner
 from plumtree_quic.queues.protocol.job_store.pending import PendingJobs
 from plumtree_quic.queues.protocol.replica.forwarder import MAX_BACKLOG_AGE_S
 from plumtree_quic.queues.protocol.replica.sets import SeqSets
@@ -72,7 +72,7 @@ class Directory:
     """
 
     _local_key: MemberKey
-    groups: list[KeptGroup] = attrs.field(factory=list)
+    groups: list[OfferPlanner] = attrs.field(factory=list)
     declared: dict[str, DeclaredGroup] = attrs.field(factory=dict)
     lost: Counter[str] = attrs.field(factory=Counter)
     host: Host = attrs.field(factory=Host)
@@ -93,13 +93,13 @@ class Directory:
     _shapes: dict[Candidate, Shape] = attrs.field(factory=dict)
     # The groups that were opened from `remembered` and have had no replica since, so they yield to
     # a newer notice.
-    _unconfirmed: set[KeptGroup] = attrs.field(factory=set)
+    _unconfirmed: set[OfferPlanner] = attrs.field(factory=set)
 
-    def named(self, name: str) -> list[KeptGroup]:
+    def named(self, name: str) -> list[OfferPlanner]:
         """Return the groups with this name. They differ in their topics or identities."""
         return [group for group in self.groups if group.ledger.name == name]
 
-    def by_name(self) -> defaultdict[str, list[KeptGroup]]:
+    def by_name(self) -> defaultdict[str, list[OfferPlanner]]:
         """Return the result of `named` for all names."""
         by_name = defaultdict(list)
         for group in self.groups:
@@ -111,12 +111,12 @@ class Directory:
         declared = [each.pending for each in self.declared.values()]
         return declared + [each.ledger.pending for each in self.groups]
 
-    def jobs_of(self, name: str, groups: Sequence[KeptGroup] | None = None) -> GroupJobs:
+    def jobs_of(self, name: str, groups: Sequence[OfferPlanner] | None = None) -> GroupJobs:
         """Return a group's jobs. Pass the result of `named` as `groups`, if it is at hand."""
         groups = self.named(name) if groups is None else groups
         return GroupJobs(self.declared.get(name), [each.ledger for each in groups])
 
-    def serving(self, declared: DeclaredGroup) -> list[KeptGroup]:
+    def serving(self, declared: DeclaredGroup) -> list[OfferPlanner]:
         """Return the groups whose replicas may finish the work of a declared group."""
         return [group for group in self.groups if group.ledger.declared is declared]
 
@@ -152,18 +152,18 @@ class Directory:
         """Add a ledger from the store, with `Ledger.saved_sets`."""
         ledger = Ledger.restore(saved, self.lost, sets)
         ledger.host = self.host
-        self.groups.append(group := KeptGroup(ledger, self._local_key, now))
+        self.groups.append(group := OfferPlanner(ledger, self._local_key, now))
         if saved.seen_at:
             group.seen_at = min(now, saved.seen_at / 1000 - self.unix_offset_s)
 
-    def add_copy(self, original: Ledger, now: float) -> KeptGroup:
+    def add_copy(self, original: Ledger, now: float) -> OfferPlanner:
         """Add a ledger with the finished messages of another keeper's."""
         ledger = self._new_ledger(original.handler, original.identity, original.shape, now)
         for stream, seqs in original.done.items():
             ranges = seqs.ranges()
             ledger.finish(stream, ranges, original.dropped.inside(stream, ranges))
         ledger.skipped = original.skipped.clone()
-        self.groups.append(KeptGroup(ledger, self._local_key, now))
+        self.groups.append(OfferPlanner(ledger, self._local_key, now))
         self.link()
         return self.groups[-1]
 
@@ -189,7 +189,7 @@ class Directory:
         """Note how a replica has described its group."""
         self._greeted[(handler, member.identity), process] = shape
 
-    def update(self, now: float) -> list[KeptGroup]:
+    def update(self, now: float) -> list[OfferPlanner]:
         """Assign the advertisers to ledgers. Return the groups whose replicas have changed."""
         live: defaultdict[Candidate, dict[Process, NodeId]] = defaultdict(dict)
         for handler, members in self.advertisers.items():
@@ -213,7 +213,7 @@ class Directory:
         changed = [each for each in self.groups if self._update_group(each, now)]
         return changed + self._update_turns(changed)
 
-    def _update_turns(self, changed: list[KeptGroup]) -> list[KeptGroup]:
+    def _update_turns(self, changed: list[OfferPlanner]) -> list[OfferPlanner]:
         """Return the groups that take over from another version, and must hear of its results."""
         ended = {each.ledger for each in changed if not each.replicas}
         served = {each.ledger: each for each in self.groups if each.replicas}
@@ -232,7 +232,7 @@ class Directory:
         prefix = replica_name(KEEP_PREFIX, subject_of(handler))
         return any(each != handler and each.startswith(prefix) for each in self.advertisers)
 
-    def _update_group(self, group: KeptGroup, now: float) -> bool:
+    def _update_group(self, group: OfferPlanner, now: float) -> bool:
         """Return whether its replicas have changed."""
         ledger = group.ledger
         replicas = self._replicas(group)
@@ -330,13 +330,13 @@ class Directory:
         key = (ledger.handler, identity)
         return ledger.believes(identity, self._shapes.get(key) or self.remembered.get(key))
 
-    def _replicas(self, group: KeptGroup) -> dict[Process, NodeId]:
+    def _replicas(self, group: OfferPlanner) -> dict[Process, NodeId]:
         members = self.advertisers.get(group.ledger.handler, {})
         identities = {each.identity for each in members.values()}
         believed = {each for each in identities if self._believes(group.ledger, each)}
         return {process: each for process, each in members.items() if each.identity in believed}
 
-    def _refresh(self, group: KeptGroup, live: dict[Candidate, dict[Process, NodeId]]) -> None:
+    def _refresh(self, group: OfferPlanner, live: dict[Candidate, dict[Process, NodeId]]) -> None:
         """Update a ledger's shape. If its identity is gone, one that shares it inherits it."""
         ledger = group.ledger
         key = (ledger.handler, ledger.identity)
@@ -408,7 +408,7 @@ class Directory:
                 age = earliest(shape.age, self.remembered.get(key, shape).age)
                 ledger = self._new_ledger(handler, identity, attrs.evolve(shape, age=age), now)
                 ledger.is_rolling_out = self._has_other_version(handler)
-                self.groups.append(KeptGroup(ledger, self._local_key, now))
+                self.groups.append(OfferPlanner(ledger, self._local_key, now))
                 by_name[name].append(self.groups[-1])
                 if key not in live:
                     self._unconfirmed.add(self.groups[-1])
@@ -422,7 +422,7 @@ class Directory:
             return _Priority.DECLARED
         return _Priority.LIVE if has_replicas else _Priority.REMEMBERED
 
-    def retire(self, now: float) -> Iterator[tuple[KeptGroup, int, str]]:
+    def retire(self, now: float) -> Iterator[tuple[OfferPlanner, int, str]]:
         """Remove the groups without replicas that have ended.
 
         Yields each, with the number of its jobs that no other group will handle, and the reason.
@@ -433,7 +433,7 @@ class Directory:
                 yield group, self.remove(group), reason
         yield from self._remove_excess()
 
-    def _reason_to_end(self, group: KeptGroup, served: set[Ledger], now: float) -> str:
+    def _reason_to_end(self, group: OfferPlanner, served: set[Ledger], now: float) -> str:
         ledger = group.ledger
         successors = [each for each in ledger.versions if each in served]
         if group in self._unconfirmed and not self._is_remembered(ledger):
@@ -482,7 +482,7 @@ class Directory:
             ledger.narrow(handler, replaced, successors)
         return True
 
-    def _remove_excess(self) -> Iterator[tuple[KeptGroup, int, str]]:
+    def _remove_excess(self) -> Iterator[tuple[OfferPlanner, int, str]]:
         """Make room for the live groups, at the cost of those that have been gone longest."""
         if len(self.groups) <= MAX_LEDGERS_PER_IDENTITY:
             return
@@ -503,7 +503,7 @@ class Directory:
             for (handler, identity), shape in self.remembered.items()
         )
 
-    def remove(self, group: KeptGroup) -> int:
+    def remove(self, group: OfferPlanner) -> int:
         """Delete a ledger. Count and return the jobs that no other version takes over."""
         ledger = group.ledger
         self.groups.remove(group)

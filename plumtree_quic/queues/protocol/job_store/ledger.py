@@ -20,7 +20,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.builtin_names import subject_of
 from plumtree_quic.messages.groups import Mark, MarkRanges, Process, SeqRanges, Suspicion
-from plumtree_quic.messages.keepers import MAX_RANGES, Inquiry, Progress, SavedLedger, Shape
+from plumtree_quic.messages.job_stores import MAX_RANGES, Inquiry, Progress, SavedLedger, Shape
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.queues.protocol.job_store.pending import Job, PendingJobs
 from plumtree_quic.queues.protocol.replica.sets import SeqSets, size_of

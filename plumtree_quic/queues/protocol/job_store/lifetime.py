@@ -4,7 +4,7 @@ Nobody can tell an outage from a group that was abandoned. A default group is th
 long as it had existed, so that an experiment or a typo ends by itself.
 """
 
-from plumtree_quic.messages.keepers import MAX_KEPT_S, Age
+from plumtree_quic.messages.job_stores import MAX_KEPT_S, Age
 
 MIN_KEPT_S = 900.0
 

@@ -28,7 +28,7 @@ import attrs
 from plumtree_quic import structs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.builtin_names import subject_of
-from plumtree_quic.messages.keepers import ANCIENT, MAX_KEPT_S, Age, Shape
+from plumtree_quic.messages.job_stores import ANCIENT, MAX_KEPT_S, Age, Shape
 from plumtree_quic.messages.notices import Notice
 from plumtree_quic.queues.protocol.job_store.directory import (
     MAX_LEDGERS,

@@ -15,7 +15,7 @@ import attrs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import MAX_RANGES, Inquiry, Progress
+from plumtree_quic.messages.job_stores import MAX_RANGES, Inquiry, Progress
 from plumtree_quic.queues.protocol.job_store.ledger import Ledger
 from plumtree_quic.queues.protocol.replica.sets import SeqSets
 

@@ -65,7 +65,7 @@ def record_rows(
 
 
 @attrs.define(eq=False, repr=False)
-class Peer:
+class PeerKeeper:
     """What a keeper has read of one other process's record.
 
     Attributes:
@@ -102,7 +102,7 @@ class Peer:
         for each in (self.lacking, self.retry_streams, self.tried, self._retried):
             each.clear()
 
-    def is_much_slower(self, other: "Peer", now: float) -> bool:
+    def is_much_slower(self, other: "PeerKeeper", now: float) -> bool:
         """Whether another peer should take over the stream that is being fetched from this one."""
         fetch_s = max(self.fetch_s, now - self.fetching_since)
         return fetch_s > max(SLOW_FETCH_S, SLOW_FETCH_FACTOR * other.fetch_s)
@@ -166,11 +166,11 @@ class Peers:
     """
 
     known: set[NodeId] = attrs.field(factory=set)
-    live: dict[Process, Peer] = attrs.field(factory=dict)
+    live: dict[Process, PeerKeeper] = attrs.field(factory=dict)
     missing: list[NodeId] = attrs.field(factory=list)
     uncopied_count: int = 0
     unread_from: dict[NodeId, int] = attrs.field(factory=dict)
-    sources: dict[Process, Peer] = attrs.field(factory=dict)
+    sources: dict[Process, PeerKeeper] = attrs.field(factory=dict)
     first_copy: FirstCopy = attrs.field(factory=FirstCopy)
     _behind_since: dict[NodeId, float] = attrs.field(factory=dict)
     _compared_from: float = -inf
@@ -185,12 +185,12 @@ class Peers:
         peers = (each for each in self.live.values() if each.node_id == member)
         return any(each.overdue is not None and not each.overdue for each in peers)
 
-    def claim(self, stream: Process, peer: Peer, now: float) -> None:
+    def claim(self, stream: Process, peer: PeerKeeper, now: float) -> None:
         """Make a peer the source of a stream, unless it has a good one."""
         if stream not in self.sources or self.sources[stream].is_much_slower(peer, now):
             self.sources[stream] = peer
 
-    def release(self, stream: Process, peer: Peer) -> None:
+    def release(self, stream: Process, peer: PeerKeeper) -> None:
         """Note that a stream is no longer being fetched from a peer."""
         if self.sources.get(stream) is peer:
             del self.sources[stream]

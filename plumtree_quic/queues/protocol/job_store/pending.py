@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from math import inf
 
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import Progress
+from plumtree_quic.messages.job_stores import Progress
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.queues.protocol.replica.sets import SeqSets
 from plumtree_quic.queues.protocol.replica.sleepers import MAX_OUTDATED

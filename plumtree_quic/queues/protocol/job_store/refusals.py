@@ -12,7 +12,7 @@ import attrs
 
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Range
-from plumtree_quic.queues.protocol.job_store.kept_group import KeptGroup
+from plumtree_quic.queues.protocol.job_store.offer_planner import OfferPlanner
 from plumtree_quic.queues.protocol.replica.sets import SeqSets
 
 # A message must be refused at two checks in a row, so that a brief mistake in a policy passes.
@@ -24,7 +24,7 @@ MAX_RANGES = 10_000
 class Refusals:
     """The refusals of one group's replicas. Call `take` periodically."""
 
-    _group: KeptGroup
+    _group: OfferPlanner
     _offered: defaultdict[Process, SeqSets[Process]] = attrs.field(
         factory=lambda: defaultdict(SeqSets)
     )

@@ -14,7 +14,7 @@ A canceled job can still run if another node holds it and has not heard of the c
 from itertools import islice
 
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import MAX_RANGES, Answer, Offer, Question
+from plumtree_quic.messages.job_stores import MAX_RANGES, Answer, Offer, Question
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.queues.protocol.job_store.ledger import Ledger
 

@@ -1,6 +1,6 @@
 """A replica's side of the exchange with keepers.
 
-See queues/protocol/job_store/kept_group.py for theirs.
+See queues/protocol/job_store/offer_planner.py for theirs.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -12,7 +12,7 @@ import attrs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Mark, MarkRanges, Process, SeqRanges, Suspicion
-from plumtree_quic.messages.keepers import (
+from plumtree_quic.messages.job_stores import (
     MAX_ANNOUNCED,
     MAX_RANGES,
     MAX_RETRIES,

@@ -15,9 +15,9 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.queues.protocol.replica.backlog import Backlog, Entry
 from plumtree_quic.queues.protocol.replica.barriers import Barriers
-from plumtree_quic.queues.protocol.replica.members import Members
+from plumtree_quic.queues.protocol.replica.members import ReplicaContext
 from plumtree_quic.queues.protocol.replica.ownership import owner_of
-from plumtree_quic.queues.protocol.replica.peer import Peer
+from plumtree_quic.queues.protocol.replica.peer import PeerReplica
 from plumtree_quic.queues.protocol.replica.reservations import Reservations, in_publishing_order
 from plumtree_quic.queues.protocol.replica.schedule import Schedule
 
@@ -34,7 +34,7 @@ class Assigner:
         must_wait: while another version has the turn, tells the messages that are not scheduled.
     """
 
-    _members: Members
+    _members: ReplicaContext
     _schedule: Schedule
     _is_keyed: bool
     barriers: Barriers = attrs.field(factory=Barriers)
@@ -42,7 +42,7 @@ class Assigner:
     arrived_by: float = inf
     must_wait: Callable[[Entry], bool] | None = None
     _view: int = 1
-    _peers: dict[NodeId, Peer] = attrs.field(factory=dict)
+    _peers: dict[NodeId, PeerReplica] = attrs.field(factory=dict)
     _is_leaving: bool = False
     _stop_ranks: dict[NodeId, int] = attrs.field(factory=dict)
     # The readers that stay and those that are leaving, by topic.
@@ -59,7 +59,7 @@ class Assigner:
         return self._is_stale or self._snapshot is not None or bool(self._arrivals)
 
     def set_view(
-        self, view: int, peers: Iterable[Peer], *, is_leaving: bool, stop_rank: int = 0
+        self, view: int, peers: Iterable[PeerReplica], *, is_leaving: bool, stop_rank: int = 0
     ) -> None:
         """Set the replicas, and start over."""
         self._view = view

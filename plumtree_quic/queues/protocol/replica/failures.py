@@ -5,12 +5,12 @@ from collections.abc import Collection, Iterable, Iterator
 from plumtree_quic.messages.groups import Mark, Process, Report, Running, Suspicion
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.queues.protocol.replica.backlog import Backlog
-from plumtree_quic.queues.protocol.replica.peer import Peer
+from plumtree_quic.queues.protocol.replica.peer import PeerReplica
 from plumtree_quic.queues.protocol.replica.sets import SeqSets
 
 
 def marks_for(
-    replica: Process, peer: Peer, backlog: Backlog, loans: Iterable[Running]
+    replica: Process, peer: PeerReplica, backlog: Backlog, loans: Iterable[Running]
 ) -> SeqSets[Mark]:
     """Return the marks for a replica that is gone, and has not answered `loans`."""
     marks: SeqSets[Mark] = SeqSets()

@@ -9,7 +9,7 @@ import attrs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.groups import ForwardedBundle, Process
 from plumtree_quic.queues.protocol.replica.backlog import Backlog, Parcel
-from plumtree_quic.queues.protocol.replica.members import Members
+from plumtree_quic.queues.protocol.replica.members import ReplicaContext
 from plumtree_quic.queues.protocol.replica.page_size import PAGE_BYTES, PageSize
 from plumtree_quic.queues.protocol.replica.sets import SeqSets
 
@@ -31,7 +31,7 @@ class Forwarder:
     empty, so that they delay neither a confirmation nor a hand-over.
     """
 
-    _members: Members
+    _members: ReplicaContext
     _received: SeqSets[Process]
     _queue: deque[tuple[Parcel, ForwardedBundle]] = attrs.field(factory=deque)
     _spares: deque[tuple[Parcel, ForwardedBundle]] = attrs.field(factory=deque)

@@ -34,7 +34,7 @@ from plumtree_quic.queues.protocol.replica.assigner import Assigner
 from plumtree_quic.queues.protocol.replica.backlog import Backlog, Entry, Parcel
 from plumtree_quic.queues.protocol.replica.holders import unheld_entries
 from plumtree_quic.queues.protocol.replica.members import InTransit, IsKept
-from plumtree_quic.queues.protocol.replica.peer import Peer
+from plumtree_quic.queues.protocol.replica.peer import PeerReplica
 
 # How long the last replicas of a durable group stay, so that keepers ask for their last results.
 LINGER_S = 0.75
@@ -102,7 +102,7 @@ class Handover:
         is_earlier = parcel.sent_at < self._last_sent_at
         return is_earlier or (epoch, parcel.first) <= self._last_waiting.get(origin, (0, 0))
 
-    def is_too_late(self, parcel: Parcel, peers: Sequence[Peer]) -> bool:
+    def is_too_late(self, parcel: Parcel, peers: Sequence[PeerReplica]) -> bool:
         """Whether the replica would neither start a parcel, nor have a peer to pass it to."""
         is_late = parcel.arrived_at > self._assigner.arrived_by
         return is_late and not (self._precedes_waiting(parcel) or _staying(peers))
@@ -117,7 +117,7 @@ class Handover:
 
     # --- stopping ---------------------------------------------------------------------------------
 
-    def update_stop_rank(self, peers: Sequence[Peer], view: int) -> bool:
+    def update_stop_rank(self, peers: Sequence[PeerReplica], view: int) -> bool:
         """Return whether the rank has changed, and must be announced in the new `view`.
 
         Call this once the replica has made its last call.
@@ -129,7 +129,9 @@ class Handover:
             self._rank_view = view
         return self.stop_rank != previous
 
-    def flush(self, backlog: Backlog, peers: Sequence[Peer], version: int, now: float) -> None:
+    def flush(
+        self, backlog: Backlog, peers: Sequence[PeerReplica], version: int, now: float
+    ) -> None:
         """Queue the last results and the backlog for each peer, once the subscriber is idle."""
         for peer in peers:
             if peer.latest and peer.flushed_version != version:
@@ -141,7 +143,7 @@ class Handover:
     def may_stop(
         self,
         backlog: Backlog,
-        peers: Sequence[Peer],
+        peers: Sequence[PeerReplica],
         held_back: Iterable[Parcel],
         now: float,
         *,
@@ -186,7 +188,7 @@ class Handover:
     def count_lost(
         self,
         backlog: Backlog,
-        peers: Sequence[Peer],
+        peers: Sequence[PeerReplica],
         in_transit: Iterable[InTransit],
         is_taken: Callable[[Entry], bool] = lambda _: False,
     ) -> int:
@@ -220,7 +222,7 @@ class Handover:
     def _has_other_owner(self, entry: Entry) -> bool:
         return entry.arrived_at <= self._ended_at and self._assigner.has_other_owner(entry)
 
-    def _unheld(self, backlog: Backlog, peers: Sequence[Peer]) -> Iterator[Entry]:
+    def _unheld(self, backlog: Backlog, peers: Sequence[PeerReplica]) -> Iterator[Entry]:
         """Yield the messages that should have a holder among the peers, but have none."""
         staying = _staying(peers)
         if holders := self._confirmed(staying):
@@ -236,23 +238,23 @@ class Handover:
                     if self._assigner.owner_of(entry) == peer.node_id:
                         yield entry
 
-    def _awaits_rank_confirmation(self, peers: Sequence[Peer]) -> bool:
+    def _awaits_rank_confirmation(self, peers: Sequence[PeerReplica]) -> bool:
         """Whether the last replicas may still leave this one a share that its rank passes on."""
         if not self.stop_rank or _staying(peers):
             return False
         unconfirmed = (peer for peer in peers if peer.confirmed_view < self._rank_view)
         return any(peer.stop_rank != self.stop_rank for peer in unconfirmed)
 
-    def _confirmed(self, peers: Sequence[Peer]) -> list[Peer]:
+    def _confirmed(self, peers: Sequence[PeerReplica]) -> list[PeerReplica]:
         """Omit the peers that have not confirmed the leave. They may have crashed or stopped."""
         return [peer for peer in peers if peer.confirmed_view >= self._leaving_view]
 
-    def _must_stay_for(self, parcel: Parcel, staying: Sequence[Peer]) -> bool:
+    def _must_stay_for(self, parcel: Parcel, staying: Sequence[PeerReplica]) -> bool:
         """Whether the replica will have to handle or forward a parcel that is held back."""
         if not (parcel.entries and self._is_responsible_for(parcel)):
             return False
         return all(peer.lacks(parcel.stream, parcel.first, parcel.last) for peer in staying)
 
 
-def _staying(peers: Sequence[Peer]) -> list[Peer]:
+def _staying(peers: Sequence[PeerReplica]) -> list[PeerReplica]:
     return [peer for peer in peers if not peer.is_leaving]

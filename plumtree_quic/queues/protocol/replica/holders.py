@@ -6,11 +6,11 @@ from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.queues.protocol.replica.backlog import Backlog, Declined, Entry
 from plumtree_quic.queues.protocol.replica.members import IsKept
-from plumtree_quic.queues.protocol.replica.peer import Peer
+from plumtree_quic.queues.protocol.replica.peer import PeerReplica
 from plumtree_quic.queues.protocol.replica.sets import SeqSets, size_of
 
 
-def unheld_entries(backlog: Backlog, peers: Sequence[Peer]) -> Iterator[Entry]:
+def unheld_entries(backlog: Backlog, peers: Sequence[PeerReplica]) -> Iterator[Entry]:
     """Yield the pending messages that each of `peers` lacks or has declined."""
     for stream, state in backlog.streams.items():
         held = state.parcels.held
@@ -19,7 +19,9 @@ def unheld_entries(backlog: Backlog, peers: Sequence[Peer]) -> Iterator[Entry]:
             yield from backlog.between(stream, first, last)
 
 
-def unheld_ranges(stream: Process, ranges: list[Range], peers: Sequence[Peer]) -> list[Range]:
+def unheld_ranges(
+    stream: Process, ranges: list[Range], peers: Sequence[PeerReplica]
+) -> list[Range]:
     """Return the parts of these ranges that each of `peers` lacks or has declined."""
     for peer in peers:
         ranges = [part for each in ranges for part in peer.lacks(stream, *each)]
@@ -27,8 +29,8 @@ def unheld_ranges(stream: Process, ranges: list[Range], peers: Sequence[Peer]) -
 
 
 def settle_declined(
-    backlog: Backlog, peers: Sequence[Peer], is_kept: IsKept
-) -> tuple[int, list[Peer]]:
+    backlog: Backlog, peers: Sequence[PeerReplica], is_kept: IsKept
+) -> tuple[int, list[PeerReplica]]:
     """Remove the oldest items of `backlog.declined` until one of `peers` can handle the first.
 
     Returns how many of the removed messages are lost, and the holders of the first item.
@@ -51,7 +53,7 @@ def settle_declined(
     return lost_count, []
 
 
-def requeue_declined(backlog: Backlog, holder: Peer) -> None:
+def requeue_declined(backlog: Backlog, holder: PeerReplica) -> None:
     """Wait again for the declined messages that a keeper has passed to `holder`."""
     items = list(backlog.left_to_keepers)
     backlog.left_to_keepers.clear()
@@ -65,14 +67,14 @@ def requeue_declined(backlog: Backlog, holder: Peer) -> None:
             backlog.left_to_keepers.append(item)
 
 
-def queue_hidden(backlog: Backlog, peers: Sequence[Peer], topics: tuple[str, ...]) -> None:
+def queue_hidden(backlog: Backlog, peers: Sequence[PeerReplica], topics: tuple[str, ...]) -> None:
     """Add the hidden messages that `peers` hold to `backlog.declined`, so that later ones wait."""
     for stream, hidden in _hidden_ranges(backlog):
         if any(peer.holds_any(stream, [hidden]) for peer in peers):
             backlog.decline(Declined(backlog.hidden_until, *hidden, stream, topics))
 
 
-def count_lost_hidden(backlog: Backlog, failed: Peer, peers: Sequence[Peer]) -> int:
+def count_lost_hidden(backlog: Backlog, failed: PeerReplica, peers: Sequence[PeerReplica]) -> int:
     """Count the hidden messages that a failed replica held and `peers` lack, each only once."""
     if failed.latest is None:
         return 0
@@ -96,7 +98,7 @@ def _hidden_ranges(backlog: Backlog) -> Iterator[tuple[Process, Range]]:
                 yield stream, hidden
 
 
-def trim_hidden(backlog: Backlog, peers: Sequence[Peer], max_ranges: int) -> None:
+def trim_hidden(backlog: Backlog, peers: Sequence[PeerReplica], max_ranges: int) -> None:
     """Count the oldest hidden messages as done if no replica reads them, which bounds the sets."""
     for stream, state in backlog.streams.items():
         while len(state.declined) > max_ranges:

@@ -6,7 +6,7 @@ import attrs
 
 from plumtree_quic.messages.groups import Report, Running
 from plumtree_quic.queues.protocol.replica.backlog import Backlog, Entry
-from plumtree_quic.queues.protocol.replica.peer import Peer
+from plumtree_quic.queues.protocol.replica.peer import PeerReplica
 from plumtree_quic.queues.protocol.replica.schedule import describe, key_digest
 
 # About one report interval of quick calls. At higher rates, the backlog is rarely empty.
@@ -24,7 +24,7 @@ class KeyCheck:
 
     finished: deque[Entry] = attrs.field(factory=lambda: deque(maxlen=MAX_FINISHED))
 
-    def sample_for(self, peer: Peer, backlog: Backlog) -> tuple[Running, ...]:
+    def sample_for(self, peer: PeerReplica, backlog: Backlog) -> tuple[Running, ...]:
         """Return the oldest pending message, or the last finished one if results are unsent."""
         entry = backlog.oldest
         if entry is None and self.finished and peer.unsent_done:

@@ -41,9 +41,9 @@ import attrs
 from plumtree_quic.messages.groups import Report, Running, Suspicion
 from plumtree_quic.queues.protocol.replica.assigner import Assigner
 from plumtree_quic.queues.protocol.replica.backlog import Backlog, Entry
-from plumtree_quic.queues.protocol.replica.members import Members
+from plumtree_quic.queues.protocol.replica.members import ReplicaContext
 from plumtree_quic.queues.protocol.replica.ownership import owner_of
-from plumtree_quic.queues.protocol.replica.peer import Peer
+from plumtree_quic.queues.protocol.replica.peer import PeerReplica
 from plumtree_quic.queues.protocol.replica.probation import Probation
 from plumtree_quic.queues.protocol.replica.schedule import Schedule, describe
 from plumtree_quic.queues.protocol.replica.slots import LAST_WAIT_S, MAX_WAIT_S
@@ -107,7 +107,7 @@ class Loans:
         lent_at: when a message was last lent.
     """
 
-    _members: Members
+    _members: ReplicaContext
     _schedule: Schedule
     _assigner: Assigner
     _may_share: Callable[[], bool]
@@ -118,7 +118,9 @@ class Loans:
     probation: Probation = attrs.field(factory=Probation)
     due_at: float = inf
     lent_at: float = -inf
-    _accounts: defaultdict[Peer, _Account] = attrs.field(factory=lambda: defaultdict(_Account))
+    _accounts: defaultdict[PeerReplica, _Account] = attrs.field(
+        factory=lambda: defaultdict(_Account)
+    )
     # When the first message that waits for a slot arrived.
     _waiting_since: float = inf
     _may_skip_at: float = -inf
@@ -128,7 +130,7 @@ class Loans:
 
     # --- lending ----------------------------------------------------------------------------------
 
-    def lend(self, backlog: Backlog, peers: Iterable[Peer], now: float) -> None:
+    def lend(self, backlog: Backlog, peers: Iterable[PeerReplica], now: float) -> None:
         """Fill the slots that `peers` have offered, if messages wait for one here."""
         schedule = self._schedule
         self.due_at = self._waiting_since = inf
@@ -174,18 +176,18 @@ class Loans:
     def _is_recent_retry(self, entry: Entry, now: float) -> bool:
         return now < entry.retry_at + (LAST_WAIT_S if self.is_last_attempt(entry) else MAX_WAIT_S)
 
-    def lend_to(self, peer: Peer, entry: Entry, backlog: Backlog) -> None:
+    def lend_to(self, peer: PeerReplica, entry: Entry, backlog: Backlog) -> None:
         """Lend a message that has left the schedule's queue."""
         self._schedule.set_aside(entry)
         row = describe(entry, backlog.suspicion_of(entry), entry.attempts)
         self._accounts[peer].loans[row] = inf
         peer.is_urgent = True
 
-    def unanswered_count(self, peer: Peer) -> int:
+    def unanswered_count(self, peer: PeerReplica) -> int:
         """Return how many loans a peer's last report does not reflect."""
         return len(self._accounts[peer].loans)
 
-    def _has_slot(self, peer: Peer) -> bool:
+    def _has_slot(self, peer: PeerReplica) -> bool:
         # A replica that has yet to accept a report may be blocked, and would delay the loan.
         if (
             peer.latest is None
@@ -196,7 +198,7 @@ class Loans:
             return False
         return peer.latest.free_slots > len(self._accounts[peer].loans)
 
-    def can_run(self, peer: Peer, entry: Entry) -> bool:
+    def can_run(self, peer: PeerReplica, entry: Entry) -> bool:
         """Whether a peer has a message, may read it, and would continue its count of attempts."""
         if peer.node_id is None or (entry.attempts and not peer.takes_retries):
             return False
@@ -206,7 +208,7 @@ class Loans:
         is_new = entry.arrived_at >= peer.heard_at and not peer.has_declined(entry)
         return is_new or not peer.lacks(entry.stream, entry.seq, entry.seq)
 
-    def _lend_at(self, arrived_at: float, peer: Peer) -> float:
+    def _lend_at(self, arrived_at: float, peer: PeerReplica) -> float:
         """Return when a loan becomes worthwhile. A slot here may become free in its round trip."""
         slots = self._schedule.slots
         slow_at = slots.slow_at(SLOW_CALL_S)
@@ -214,7 +216,7 @@ class Loans:
             slow_at = min(slow_at, arrived_at + LONG_WAIT_S)
         return max(slow_at, arrived_at + peer.round_trip_s)
 
-    def on_answer(self, backlog: Backlog, peer: Peer, seen: int) -> None:
+    def on_answer(self, backlog: Backlog, peer: PeerReplica, seen: int) -> None:
         """End the loans that a complete report has answered. Apply its other fields first."""
         loans = self._accounts[peer].loans
         for row in [each for each, counter in loans.items() if counter <= seen]:
@@ -222,11 +224,11 @@ class Loans:
             is_done = backlog.find(row.stream, row.seq) is None
             self._counts["lent"] += is_done or row.key_digest in peer.running_keys
 
-    def unanswered_keys(self, peers: Iterable[Peer]) -> set[bytes]:
+    def unanswered_keys(self, peers: Iterable[PeerReplica]) -> set[bytes]:
         """Return the key digests of the messages that `peers` may have claimed without a report."""
         return {row.key_digest for peer in peers for row in self._accounts[peer].loans}
 
-    def close_account(self, peer: Peer) -> Iterable[Running]:
+    def close_account(self, peer: PeerReplica) -> Iterable[Running]:
         """Forget a peer that has failed, and return the loans that it may have started."""
         return self._accounts.pop(peer, _Account()).loans
 
@@ -236,25 +238,25 @@ class Loans:
         """Note the outcome of a call."""
         self.probation.on_attempt((entry.stream, entry.seq), now, has_failed=has_failed)
 
-    def _slots_for(self, peer: Peer, now: float) -> int:
+    def _slots_for(self, peer: PeerReplica, now: float) -> int:
         """Return how many messages this replica would borrow from `peer`."""
         count = self.probation.allowance(self._schedule.borrowable_count, now)
         if not count or self._accounts[peer].unreadable:
             return 0
         return count if self._may_share() and not self._is_paused() else 0
 
-    def _is_sound_for(self, peer: Peer) -> bool:
+    def _is_sound_for(self, peer: PeerReplica) -> bool:
         """See `Report.is_sound`."""
         if self._max_attempts == 1 or self.probation.is_active or self._accounts[peer].unreadable:
             return False
         return self._is_staying() and not self._is_paused()
 
-    def _retry_slots_for(self, peer: Peer, now: float) -> int:
+    def _retry_slots_for(self, peer: PeerReplica, now: float) -> int:
         if self._is_sound_for(peer) and self._may_share():
             return self._schedule.retry_room
         return self._slots_for(peer, now)
 
-    def offer_slots(self, peers: Iterable[Peer], now: float) -> None:
+    def offer_slots(self, peers: Iterable[PeerReplica], now: float) -> None:
         """Hasten the reports to overloaded replicas that know of no free slot here."""
         for peer in peers:
             if peer.latest and peer.latest.is_overloaded and not peer.is_urgent:
@@ -262,7 +264,7 @@ class Loans:
                 peer.is_urgent = is_unaware and self._slots_for(peer, now) > 0
 
     def borrow(
-        self, backlog: Backlog, lender: Peer, report: Report, next_counter: int, now: float
+        self, backlog: Backlog, lender: PeerReplica, report: Report, next_counter: int, now: float
     ) -> None:
         """Claim the messages that a report lends, if possible. Apply its other fields first."""
         account = self._accounts[lender]
@@ -282,7 +284,7 @@ class Loans:
                 lender.is_urgent = account.withholds_slots = True
 
     def _claim(
-        self, backlog: Backlog, lender: Peer, row: Running, next_counter: int, now: float
+        self, backlog: Backlog, lender: PeerReplica, row: Running, next_counter: int, now: float
     ) -> bool:
         entry = backlog.find(row.stream, row.seq)
         if entry is None or self._assigner.owner_of(entry) != lender.node_id:
@@ -302,7 +304,7 @@ class Loans:
 
     # --- reports and views ------------------------------------------------------------------------
 
-    def terms_for(self, peer: Peer, counter: int, now: float) -> Terms:
+    def terms_for(self, peer: PeerReplica, counter: int, now: float) -> Terms:
         """Return the fields of the report with this counter. An interim one has no use for them."""
         if peer.latest is None or not peer.latest.borrows or peer.has_report_in_flight:
             return Terms(borrows=True, takes_retries=self._max_attempts > 1)
@@ -341,14 +343,14 @@ class Loans:
 
     # --- private messages -------------------------------------------------------------------------
 
-    def on_private(self, entries: Sequence[Entry], peers: Iterable[Peer]) -> None:
+    def on_private(self, entries: Sequence[Entry], peers: Iterable[PeerReplica]) -> None:
         """Note new messages, some of which may be private."""
         self._has_private = True
         for peer in peers:
             account = self._accounts[peer]
             account.unreadable = account.unreadable or _find_unreadable(entries, peer)
 
-    def check_reader(self, backlog: Backlog, peer: Peer, *, is_new: bool) -> None:
+    def check_reader(self, backlog: Backlog, peer: PeerReplica, *, is_new: bool) -> None:
         """Find out what a new peer may not read, or one whose permissions have grown."""
         account = self._accounts[peer]
         entry = account.unreadable
@@ -358,5 +360,5 @@ class Loans:
             account.unreadable = _find_unreadable(backlog.all_entries(), peer)
 
 
-def _find_unreadable(entries: Iterable[Entry], peer: Peer) -> Entry | None:
+def _find_unreadable(entries: Iterable[Entry], peer: PeerReplica) -> Entry | None:
     return next((each for each in entries if not peer.may_read(each)), None)

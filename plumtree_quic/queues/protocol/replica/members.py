@@ -10,7 +10,7 @@ from plumtree_quic.messages.signed import Range
 from plumtree_quic.queues.protocol.replica.backlog import Parcel
 
 
-class Members(Protocol):
+class ReplicaContext(Protocol):
     """The member list and the policy."""
 
     def local(self) -> tuple[NodeId, int]:

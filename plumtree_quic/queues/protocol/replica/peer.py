@@ -35,7 +35,7 @@ from plumtree_quic.messages.signed import Range
 from plumtree_quic.queues.protocol.replica.backlog import Backlog, Entry
 from plumtree_quic.queues.protocol.replica.forwarder import Forwarder
 from plumtree_quic.queues.protocol.replica.horizon import Horizon
-from plumtree_quic.queues.protocol.replica.members import Members
+from plumtree_quic.queues.protocol.replica.members import ReplicaContext
 from plumtree_quic.queues.protocol.replica.sets import SeqSets
 
 REPORT_INTERVAL_S = 0.1
@@ -45,7 +45,7 @@ MAX_RANGES_WITH_BUNDLES = 100
 
 
 @attrs.define(eq=False)
-class Peer:
+class PeerReplica:
     """Another replica.
 
     Attributes:
@@ -70,7 +70,7 @@ class Peer:
         round_trip_s: how long it took to accept the last report without bundles, or inf.
     """
 
-    _members: Members
+    _members: ReplicaContext
     node_id: NodeId | None
     heard_at: float
     latest: Report | None = None

@@ -122,7 +122,7 @@ from plumtree_quic.messages.groups import (
     Report,
     Suspicion,
 )
-from plumtree_quic.messages.keepers import MAX_KEPT_S
+from plumtree_quic.messages.job_stores import MAX_KEPT_S
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.queues.protocol.replica import failures, horizon, sleepers, spares
 from plumtree_quic.queues.protocol.replica.assigner import SLICE_MESSAGES, Assigner
@@ -140,8 +140,13 @@ from plumtree_quic.queues.protocol.replica.holders import (
 from plumtree_quic.queues.protocol.replica.isolation import Isolation
 from plumtree_quic.queues.protocol.replica.key_check import KeyCheck
 from plumtree_quic.queues.protocol.replica.loans import Loans, Terms
-from plumtree_quic.queues.protocol.replica.members import Arrivals, InTransit, IsKept, Members
-from plumtree_quic.queues.protocol.replica.peer import Peer
+from plumtree_quic.queues.protocol.replica.members import (
+    Arrivals,
+    InTransit,
+    IsKept,
+    ReplicaContext,
+)
+from plumtree_quic.queues.protocol.replica.peer import PeerReplica
 from plumtree_quic.queues.protocol.replica.reservations import MAX_RESERVATION_S
 from plumtree_quic.queues.protocol.replica.retries import Retries
 from plumtree_quic.queues.protocol.replica.schedule import Schedule, describe
@@ -227,7 +232,7 @@ class Replica:
             the backlog was last below ROOM_SHARE.
     """
 
-    _members: Members
+    _members: ReplicaContext
     _concurrency: int
     _max_messages: int
     _max_bytes: int
@@ -253,7 +258,7 @@ class Replica:
     spares: Spares = attrs.field(init=False)
     backlog: Backlog = attrs.field(factory=Backlog)
     witnesses: Witnesses = attrs.field(factory=Witnesses)
-    peers: dict[Process, Peer] = attrs.field(factory=dict)
+    peers: dict[Process, PeerReplica] = attrs.field(factory=dict)
     counts: Counter[str] = attrs.field(factory=Counter)
     is_ready: bool = False
     is_standby: bool = False
@@ -416,7 +421,7 @@ class Replica:
         peers = self.peers.items()
         return {self.process, *(each for each, peer in peers if peer.latest and not peer.is_silent)}
 
-    def active_peers(self) -> list[Peer]:
+    def active_peers(self) -> list[PeerReplica]:
         """Return the other replicas, except silent ones."""
         return [peer for peer in self.peers.values() if not peer.is_silent]
 
@@ -740,7 +745,7 @@ class Replica:
         barriers = self._assigner.barriers
         return bool(barriers.active) and not barriers.is_moving(now) and self._may_leave_backlog()
 
-    def _delivered_counter(self, peers: Sequence[Peer], now: float) -> float:
+    def _delivered_counter(self, peers: Sequence[PeerReplica], now: float) -> float:
         """Return the newest announcement that all replicas and witnesses have received."""
         delivered = min(map(_delivered_counter_of, peers), default=inf)
         if self.witnesses:
@@ -837,7 +842,7 @@ class Replica:
         entry.is_dropped = True
         self._mark_done(entry, now)
 
-    def share_mark(self, mark: Mark, ranges: Sequence[Range], peers: Sequence[Peer]) -> None:
+    def share_mark(self, mark: Mark, ranges: Sequence[Range], peers: Sequence[PeerReplica]) -> None:
         """Mark messages, and tell these replicas."""
         for first, last in ranges:
             self.backlog.mark(mark, first, last)
@@ -1025,12 +1030,12 @@ class Replica:
             queue_hidden(self.backlog, peers, new_topics)
         self.new_view()
 
-    def _is_confirmed(self, peers: Sequence[Peer]) -> bool:
+    def _is_confirmed(self, peers: Sequence[PeerReplica]) -> bool:
         return self._has_started and not [
             each for each in peers if each.confirmed_view != self._view
         ]
 
-    def _may_work(self, peers: Sequence[Peer]) -> bool:
+    def _may_work(self, peers: Sequence[PeerReplica]) -> bool:
         return not self.is_recovering and self._is_confirmed(peers)
 
     def _report_now(self) -> None:
@@ -1054,7 +1059,7 @@ class Replica:
         is_full = len(self.peers) >= 2 * MAX_REPLICAS  # views of a full group can differ
         if process in self.peers or is_local or is_full or self._members.is_gone(process):
             return False
-        self.peers[process] = Peer(self._members, self._members.resolve(process), now)
+        self.peers[process] = PeerReplica(self._members, self._members.resolve(process), now)
         return True
 
     def _update_peers(self, now: float) -> None:
@@ -1088,7 +1093,7 @@ class Replica:
         if has_changed:
             self.new_view()
 
-    def _take_over(self, process: Process, peer: Peer, now: float) -> None:
+    def _take_over(self, process: Process, peer: PeerReplica, now: float) -> None:
         loans = self.loans.close_account(peer)
         if not peer.is_silent:
             peer.is_silent = True
@@ -1108,7 +1113,7 @@ class Replica:
             other.are_sets_wanted |= not peer.has_handed_over
 
     def _take_over_stranded(
-        self, process: Process, peer: Peer, others: Sequence[Peer], now: float
+        self, process: Process, peer: PeerReplica, others: Sequence[PeerReplica], now: float
     ) -> None:
         if (arrivals := self._arrivals) is None or peer.node_id is None:
             return
@@ -1195,7 +1200,7 @@ class Replica:
         if report.lent and not self._is_keyed:
             self.loans.borrow(self.backlog, peer, report, self._counter + 1, now)
 
-    def _merge_sets(self, sender: NodeId, peer: Peer, report: Report, now: float) -> None:
+    def _merge_sets(self, sender: NodeId, peer: PeerReplica, report: Report, now: float) -> None:
         backlog = self.backlog
         idle_s = dict(report.idle)
         peer.received.merge(report.received)
@@ -1249,7 +1254,9 @@ class Replica:
                 if not peer.may_read(entry):
                     peer.delayed_done[entry.stream].add(entry.seq, entry.seq)
 
-    def _set_horizon(self, peer: Peer, report: Report, now: float, *, is_first: bool) -> None:
+    def _set_horizon(
+        self, peer: PeerReplica, report: Report, now: float, *, is_first: bool
+    ) -> None:
         last = report.horizon
         if last or (is_first and self.is_ready):
             # A restarted replica has yet to learn of the messages of its downtime.
@@ -1314,7 +1321,7 @@ class Replica:
             if peer.node_id is not None and peer.due_at <= now
         ]
 
-    def _start_report(self, receiver: Process, peer: Peer, now: float) -> Report:
+    def _start_report(self, receiver: Process, peer: PeerReplica, now: float) -> Report:
         self._counter += 1
         needs_horizon = self._has_started and not (self.is_ready or peer.has_horizon)
         if needs_horizon:
@@ -1369,7 +1376,7 @@ class Replica:
             spares.offer(peer, self.backlog, self._arrivals)
             self._horizon_check_at = min(self._horizon_check_at, peer.horizon.next_check_at(now))
 
-    def _lacking(self, peer: Peer, stream: Process, first: int, last: int) -> list[Range]:
+    def _lacking(self, peer: PeerReplica, stream: Process, first: int, last: int) -> list[Range]:
         """Return the parts of a range that neither this replica nor `peer` has received."""
         gaps = peer.received[stream].missing(first, last)
         state = self.backlog.streams.get(stream)

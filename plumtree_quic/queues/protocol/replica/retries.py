@@ -27,9 +27,9 @@ from plumtree_quic.messages.groups import Process, Retry, Suspicion
 from plumtree_quic.queues.protocol.replica.assigner import Assigner
 from plumtree_quic.queues.protocol.replica.backlog import Backlog, Entry
 from plumtree_quic.queues.protocol.replica.loans import Loans
-from plumtree_quic.queues.protocol.replica.members import Members
+from plumtree_quic.queues.protocol.replica.members import ReplicaContext
 from plumtree_quic.queues.protocol.replica.ownership import owner_of
-from plumtree_quic.queues.protocol.replica.peer import IDLE_INTERVAL_S, Peer
+from plumtree_quic.queues.protocol.replica.peer import IDLE_INTERVAL_S, PeerReplica
 from plumtree_quic.queues.protocol.replica.schedule import Schedule
 from plumtree_quic.queues.protocol.replica.slots import LAST_WAIT_S, MAX_WAIT_S
 
@@ -50,7 +50,7 @@ class Retries:
         early: those rows. A report can overtake the message, or come before its forwarded bundle.
     """
 
-    _members: Members
+    _members: ReplicaContext
     _schedule: Schedule
     _assigner: Assigner
     _loans: Loans
@@ -71,7 +71,9 @@ class Retries:
 
     # --- choosing a replica -----------------------------------------------------------------------
 
-    def can_move(self, backlog: Backlog, entry: Entry, peers: Sequence[Peer], now: float) -> bool:
+    def can_move(
+        self, backlog: Backlog, entry: Entry, peers: Sequence[PeerReplica], now: float
+    ) -> bool:
         """Whether a running message should be released, now that its retry is due."""
         entry.retry_at = now
         if not self._assigner.has_other_owner(entry):
@@ -86,7 +88,7 @@ class Retries:
             if peer.latest and (self._is_at_risk(entry) or not peer.latest.is_slow)
         )
 
-    def route(self, backlog: Backlog, peers: Sequence[Peer], now: float) -> None:
+    def route(self, backlog: Backlog, peers: Sequence[PeerReplica], now: float) -> None:
         """Lend the messages that are next, and have failed here. Call this before `take`."""
         schedule = self._schedule
         local_id = self._members.local()[0]
@@ -114,7 +116,7 @@ class Retries:
         """Whether a message would probably fail for good if it ran here."""
         return self._loans.probation.is_failing and self._loans.is_last_attempt(entry)
 
-    def _is_overdue(self, entry: Entry, untried: Sequence[Peer], now: float) -> bool:
+    def _is_overdue(self, entry: Entry, untried: Sequence[PeerReplica], now: float) -> bool:
         """Whether a retry has waited long enough, so that it runs here. Notes that it does."""
         if not self._is_at_risk(entry):
             return now > entry.retry_at + MAX_WAIT_S
@@ -126,15 +128,15 @@ class Retries:
         return is_overdue
 
     def _find_untried(
-        self, backlog: Backlog, entry: Entry, peers: Sequence[Peer], now: float
-    ) -> list[Peer]:
+        self, backlog: Backlog, entry: Entry, peers: Sequence[PeerReplica], now: float
+    ) -> list[PeerReplica]:
         if backlog.suspicion_of(entry) > Suspicion.TAKEN_OVER or not self._is_staying():
             return []
         untried = (peer for peer in peers if peer.node_id not in entry.tried)
         willing = (peer for peer in untried if _takes_retries(peer, now))
         return [peer for peer in willing if self._loans.can_run(peer, entry)]
 
-    def _choose(self, entry: Entry, untried: Sequence[Peer]) -> Peer | None:
+    def _choose(self, entry: Entry, untried: Sequence[PeerReplica]) -> PeerReplica | None:
         """Prefer a replica that asks for a probe, and then one with a free slot.
 
         A replica on probation would never succeed again if it saw only attempts that tend to fail,
@@ -142,7 +144,7 @@ class Retries:
         """
         is_last = self._loans.is_last_attempt(entry)
         may_be_slow = self._is_at_risk(entry)
-        ranks: dict[tuple[bool, bool], dict[NodeId, Peer]] = {}
+        ranks: dict[tuple[bool, bool], dict[NodeId, PeerReplica]] = {}
         for peer in untried if self._may_share() else ():
             report = peer.latest
             assert report is not None
@@ -156,7 +158,7 @@ class Retries:
         borrower = owner_of(entry.key, best)
         return None if borrower is None else best[borrower]
 
-    def _must_wait(self, entry: Entry, untried: Sequence[Peer]) -> bool:
+    def _must_wait(self, entry: Entry, untried: Sequence[PeerReplica]) -> bool:
         """During a change of replicas, any attempt waits, because new messages do so too."""
         if not any(peer.latest and peer.latest.is_sound for peer in untried):
             return False
@@ -165,14 +167,14 @@ class Retries:
 
     # --- reports ----------------------------------------------------------------------------------
 
-    def tell(self, entry: Entry, peers: Iterable[Peer]) -> None:
+    def tell(self, entry: Entry, peers: Iterable[PeerReplica]) -> None:
         """Queue a message's attempts and time for the replicas that may read it."""
         row = Retry(entry.stream, entry.seq, entry.attempts, entry.due_ms)
         for peer in peers:
             if peer.takes_retries and peer.may_read(entry):
                 peer.unsent_retries[entry.stream, entry.seq] = row
 
-    def tell_all(self, backlog: Backlog, peer: Peer) -> None:
+    def tell_all(self, backlog: Backlog, peer: PeerReplica) -> None:
         """Queue the failed messages for a new replica, which would try them all at once."""
         for entry in backlog.all_entries() if self.is_used else ():
             if entry.attempts:
@@ -209,5 +211,5 @@ class Retries:
         self.early = {key: row for key, row in self.early.items() if not backlog.has_received(*key)}
 
 
-def _takes_retries(peer: Peer, now: float) -> bool:
+def _takes_retries(peer: PeerReplica, now: float) -> bool:
     return peer.takes_retries and now < peer.heard_at + QUIET_S

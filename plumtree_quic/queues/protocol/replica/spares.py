@@ -18,7 +18,7 @@ from plumtree_quic.messages.groups import ForwardedBundle, Process
 from plumtree_quic.queues.protocol.replica.backlog import Backlog
 from plumtree_quic.queues.protocol.replica.holders import unheld_ranges
 from plumtree_quic.queues.protocol.replica.members import Arrivals
-from plumtree_quic.queues.protocol.replica.peer import Peer
+from plumtree_quic.queues.protocol.replica.peer import PeerReplica
 from plumtree_quic.queues.protocol.replica.sets import SeqSets
 
 # Keeps a report within the size limit of a call.
@@ -71,7 +71,7 @@ class Spares:
         return popped
 
 
-def offer(peer: Peer, backlog: Backlog, arrivals: Arrivals) -> None:
+def offer(peer: PeerReplica, backlog: Backlog, arrivals: Arrivals) -> None:
     """Update what is stranded for a joining replica, and queue its spares."""
     stranded: SeqSets[Process] = SeqSets()
     in_transit = arrivals.in_transit() if peer.takes_spares and peer.horizon.barriers else []
@@ -88,7 +88,7 @@ def offer(peer: Peer, backlog: Backlog, arrivals: Arrivals) -> None:
     peer.own_stranded = stranded.pop_rows(MAX_STRANDED_RANGES)
 
 
-def find_in_transit(peers: Sequence[Peer], arrivals: Arrivals) -> SeqSets[Process]:
+def find_in_transit(peers: Sequence[PeerReplica], arrivals: Arrivals) -> SeqSets[Process]:
     """Return the messages that are in transit here, or stranded at these replicas."""
     in_transit: SeqSets[Process] = SeqSets()
     for each in arrivals.in_transit():
@@ -98,7 +98,9 @@ def find_in_transit(peers: Sequence[Peer], arrivals: Arrivals) -> SeqSets[Proces
     return in_transit
 
 
-def count_lost(backlog: Backlog, gone: Peer, peers: Sequence[Peer], arrivals: Arrivals) -> int:
+def count_lost(
+    backlog: Backlog, gone: PeerReplica, peers: Sequence[PeerReplica], arrivals: Arrivals
+) -> int:
     """Count the stranded messages that no remaining replica will get. Add the spares first."""
     in_transit = find_in_transit(peers, arrivals)
     return sum(

@@ -26,12 +26,12 @@ from plumtree_quic.config.patterns import PatternTree, Topic, compile_patterns
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import MAX_QUESTIONS, Answer, Offer, Progress, Question
+from plumtree_quic.messages.job_stores import MAX_QUESTIONS, Answer, Offer, Progress, Question
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.queues.protocol.replica.backlog import Entry
 from plumtree_quic.queues.protocol.replica.forwarder import FORWARD_DELAY_S, Forwarder
 from plumtree_quic.queues.protocol.replica.handover import LINGER_S
-from plumtree_quic.queues.protocol.replica.members import Members
+from plumtree_quic.queues.protocol.replica.members import ReplicaContext
 from plumtree_quic.queues.protocol.replica.replica import Replica
 from plumtree_quic.queues.protocol.replica.sets import SeqSets
 
@@ -89,7 +89,7 @@ class Version:
     handler: str
     _own_topics: tuple[str, ...]
     _replica: Replica
-    _members: Members
+    _members: ReplicaContext
     _progress_at: float
     replicas: Mapping[Process, Advertiser] = attrs.field(factory=dict)
     topics: PatternTree[bool] | None = None

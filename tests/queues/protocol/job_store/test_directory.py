@@ -8,8 +8,8 @@ import pytest
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Mark, Suspicion
-from plumtree_quic.messages.keepers import Answer, Declaration, Progress, Shape
-from plumtree_quic.queues.protocol.job_store import kept_group, ledger
+from plumtree_quic.messages.job_stores import Answer, Declaration, Progress, Shape
+from plumtree_quic.queues.protocol.job_store import ledger, offer_planner
 from plumtree_quic.queues.protocol.job_store.directory import Directory
 from plumtree_quic.queues.protocol.job_store.ledger import Ledger
 from plumtree_quic.queues.protocol.replica.sets import SeqSets
@@ -84,7 +84,7 @@ def test_cost_of_a_message_grows_linearly_with_the_versions_of_a_group(monkeypat
 
 @pytest.mark.parametrize("fragmented", ["held", "dropped"])
 def test_replica_cannot_fill_memory_with_answers_about_expired_messages(fragmented, monkeypatch):
-    monkeypatch.setattr(kept_group, "MAX_HELD_RANGES", 100)
+    monkeypatch.setattr(offer_planner, "MAX_HELD_RANGES", 100)
     monkeypatch.setattr(ledger, "MAX_RANGES", 100)
     directory = Directory(STREAM[0])
     greet(directory, "evil")
@@ -96,7 +96,7 @@ def test_replica_cannot_fill_memory_with_answers_about_expired_messages(fragment
     session.held.add(STREAM, [(last, last)])
     now = 0.0
     for start in range(3, 1_000, 100):
-        now += kept_group.SWEEP_INTERVAL_S
+        now += offer_planner.SWEEP_INTERVAL_S
         if group.choose(now, lambda _: True) is None:
             break
         offer = group.make_offer(process_of("evil"), now)

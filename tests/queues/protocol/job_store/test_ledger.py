@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages.keepers import MAX_RANGES, Declaration, Shape
+from plumtree_quic.messages.job_stores import MAX_RANGES, Declaration, Shape
 from plumtree_quic.queues.protocol.job_store.declared import DeclaredGroup
 from plumtree_quic.queues.protocol.job_store.ledger import Ledger
 from plumtree_quic.queues.protocol.replica.sets import SeqSets

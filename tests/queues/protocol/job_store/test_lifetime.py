@@ -3,7 +3,7 @@
 import pytest
 
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages.keepers import ANCIENT, Age, Declaration, Shape
+from plumtree_quic.messages.job_stores import ANCIENT, Age, Declaration, Shape
 from plumtree_quic.queues.protocol.job_store.directory import MAX_LEDGERS_PER_IDENTITY, Directory
 from plumtree_quic.queues.protocol.job_store.notice_table import LiveReplica, NoticeTable
 from plumtree_quic.wire.notices import build_notice

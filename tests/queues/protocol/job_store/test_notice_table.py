@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages.keepers import Shape
+from plumtree_quic.messages.job_stores import Shape
 from plumtree_quic.queues.protocol.job_store import notice_table
 from plumtree_quic.queues.protocol.job_store.directory import Directory
 from plumtree_quic.queues.protocol.job_store.notice_table import (

@@ -7,9 +7,9 @@ import pytest
 from plumtree_quic import wire
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.copies import RecordPage
-from plumtree_quic.messages.keepers import Declaration
+from plumtree_quic.messages.job_stores import Declaration
 from plumtree_quic.queues.protocol.job_store.declared import MAX_CLOSED_RANGES, DeclaredGroup
-from plumtree_quic.queues.protocol.job_store.peers import Peer, record_rows
+from plumtree_quic.queues.protocol.job_store.peers import PeerKeeper, record_rows
 from plumtree_quic.wire.copies import pack_page, read_page
 
 OTHER = NodeId.parse("spiffe://test/node/keeper#b")
@@ -40,7 +40,7 @@ def compare(reader, source, peer, *, lists_retries=True):
 @pytest.mark.parametrize("base", [0, 1 << 50])
 def test_fragmented_record_arrives_whole_and_closes_no_open_job(base):
     rng = Random(1)
-    source, reader, peer = group(), group(), Peer(OTHER)
+    source, reader, peer = group(), group(), PeerKeeper(OTHER)
     for epoch, count in enumerate([20_000, *[3] * 300], 1):
         for seq in range(base + 1, base + count + 1):
             seen, pending, failed = rng.choice([(0, 0, 0), (1, 0, 0), (1, 1, 0), (1, 0, 1)])
@@ -54,7 +54,7 @@ def test_fragmented_record_arrives_whole_and_closes_no_open_job(base):
 
 
 def test_retried_job_is_closed_only_with_a_complete_list_of_copied_retries():
-    source, reader, peer = group(), group(), Peer(OTHER)
+    source, reader, peer = group(), group(), PeerKeeper(OTHER)
     one = [(1, 1)]
     reader.adopt((JOBS, 1), one, one, ())
     source.adopt((JOBS, 1), one, (), one)
@@ -80,7 +80,7 @@ def test_gaps_in_a_record_are_bounded_and_open_jobs_stay():
 
 
 def test_original_stays_listed_if_its_retry_is_lost_before_it_is_copied():
-    source, reader, peer = group(), group(), Peer(OTHER)
+    source, reader, peer = group(), group(), PeerKeeper(OTHER)
     one = [(1, 1)]
     for each in (source, reader):
         each.adopt((JOBS, 1), one, (), one)

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from plumtree_quic.messages.keepers import Progress
+from plumtree_quic.messages.job_stores import Progress
 from plumtree_quic.queues.protocol.job_store import pending
 from plumtree_quic.queues.protocol.job_store.pending import PendingJobs
 

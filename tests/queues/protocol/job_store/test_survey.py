@@ -7,7 +7,7 @@ import pytest
 
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.queues.protocol.job_store.directory import Directory
-from plumtree_quic.queues.protocol.job_store.kept_group import POLL_INTERVAL_S, RESULT_MEMORY_S
+from plumtree_quic.queues.protocol.job_store.offer_planner import POLL_INTERVAL_S, RESULT_MEMORY_S
 from plumtree_quic.queues.protocol.replica import answers
 from plumtree_quic.queues.protocol.replica.answers import Answers
 from plumtree_quic.queues.protocol.replica.replica import Replica

@@ -7,12 +7,12 @@ import pytest
 
 from plumtree_quic import NodeId
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages.keepers import Answer, Declaration, Offer, Progress, Shape
+from plumtree_quic.messages.job_stores import Answer, Declaration, Offer, Progress, Shape
 from plumtree_quic.queues.protocol.job_store import untold
 from plumtree_quic.queues.protocol.job_store.declared import DeclaredGroup
 from plumtree_quic.queues.protocol.job_store.ledger import Ledger
 from plumtree_quic.queues.protocol.replica.sets import SeqSets
-from plumtree_quic.wire.keepers import pack_offer, read_offer
+from plumtree_quic.wire.job_stores import pack_offer, read_offer
 
 STREAM = (b"a" * 16, 1)
 PREVIOUS = Offer(receiver_epoch=1, barriers=((STREAM, 5),), confirms=7, has_marks=True)

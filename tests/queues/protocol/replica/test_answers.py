@@ -11,7 +11,7 @@ from plumtree_quic.messages.groups import (
     Report,
     Suspicion,
 )
-from plumtree_quic.messages.keepers import Offer, Question
+from plumtree_quic.messages.job_stores import Offer, Question
 from plumtree_quic.queues.protocol.replica import answers, replica
 from plumtree_quic.queues.protocol.replica.answers import Answers
 from plumtree_quic.queues.protocol.replica.backlog import Declined

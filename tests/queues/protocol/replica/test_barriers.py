@@ -7,9 +7,9 @@ import pytest
 
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages.groups import Report
-from plumtree_quic.messages.keepers import Answer, Shape
-from plumtree_quic.queues.protocol.job_store.kept_group import KeptGroup
+from plumtree_quic.messages.job_stores import Answer, Shape
 from plumtree_quic.queues.protocol.job_store.ledger import Ledger
+from plumtree_quic.queues.protocol.job_store.offer_planner import OfferPlanner
 from plumtree_quic.queues.protocol.replica.backlog import Declined
 from plumtree_quic.queues.protocol.replica.ownership import owner_of
 from plumtree_quic.queues.protocol.replica.replica import Replica
@@ -137,7 +137,7 @@ def test_decliner_waits_again_once_a_keeper_has_passed_the_job_to_another_replic
 def test_keeper_lifts_its_barriers_at_every_replica_that_it_has_turned_away_from():
     ledger = Ledger("keep:g:00000000", A.identity, Shape(("orders",), (), False), Counter())
     ledger.finish_loading(1)
-    group = KeptGroup(ledger, b"web", 0.0)
+    group = OfferPlanner(ledger, b"web", 0.0)
     group.set_replicas({(member_key(each), 1): each for each in IDS}, 0.0)
     index = SeqSets()
     index.add((STREAM, "orders"), [(1, 1)])

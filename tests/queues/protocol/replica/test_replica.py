@@ -16,7 +16,7 @@ from plumtree_quic.messages.keys import Audience
 from plumtree_quic.queues.protocol.replica import assigner
 from plumtree_quic.queues.protocol.replica.backlog import Declined, Entry, Parcel
 from plumtree_quic.queues.protocol.replica.ownership import owner_of
-from plumtree_quic.queues.protocol.replica.peer import Peer
+from plumtree_quic.queues.protocol.replica.peer import PeerReplica
 from plumtree_quic.queues.protocol.replica.replica import SILENCE_S, STALL_S, Replica
 from plumtree_quic.wire.groups import pack_report, read_report
 
@@ -295,7 +295,7 @@ def test_marks_are_cleared_when_the_same_process_returns():
 
 def test_results_are_relayed_to_a_replica_that_their_sender_has_not_met():
     replica = pair(10)[A]
-    replica.peers[member_key(C), 1] = joiner = Peer(Members(A), C, 1.0)
+    replica.peers[member_key(C), 1] = joiner = PeerReplica(Members(A), C, 1.0)
     report = Report(epoch=1, receiver_epoch=1, counter=100, view=9, done=((STREAM, ((2, 2),)),))
     replica.on_report(B, attrs.evolve(report, replicas=((member_key(C), 1),)), 1.0)
     assert not joiner.unsent_done

@@ -3,7 +3,7 @@
 import pytest
 
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.queues.protocol.job_store.kept_group import CALL_TIMEOUT_S
+from plumtree_quic.queues.protocol.job_store.offer_planner import CALL_TIMEOUT_S
 from plumtree_quic.queues.protocol.replica import assigner, reservations
 from plumtree_quic.queues.protocol.replica.backlog import Declined
 from plumtree_quic.queues.protocol.replica.barriers import FRESH_S, Barriers

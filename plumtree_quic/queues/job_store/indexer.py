@@ -18,24 +18,24 @@ from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.pubsub.encryption import Decrypter
 from plumtree_quic.queues.job_store.adopted import Adopted
-from plumtree_quic.queues.job_store.archive import Archive
 from plumtree_quic.queues.job_store.delays import Delays
 from plumtree_quic.queues.job_store.intake import Intake
 from plumtree_quic.queues.job_store.outbox import Demand, Outbox
 from plumtree_quic.queues.job_store.outbox_keys import OutboxKeys
 from plumtree_quic.queues.job_store.outbox_pools import NO_GROUP, Failed, Holders
 from plumtree_quic.queues.job_store.own_streams import OwnStreams
+from plumtree_quic.queues.job_store.retained import RetainedReader
 from plumtree_quic.queues.job_store.saved_ledgers import SavedLedgers
 from plumtree_quic.queues.protocol.job_store.declared import DeclaredGroup
 from plumtree_quic.queues.protocol.job_store.directory import Directory
-from plumtree_quic.queues.protocol.job_store.kept_group import POLL_INTERVAL_S, KeptGroup
 from plumtree_quic.queues.protocol.job_store.ledger import Ledger, TopicIndex, unretained
+from plumtree_quic.queues.protocol.job_store.offer_planner import POLL_INTERVAL_S, OfferPlanner
 from plumtree_quic.queues.protocol.replica.forwarder import MAX_BACKLOG_AGE_S
 from plumtree_quic.queues.protocol.replica.sets import SeqSets, size_of
 from plumtree_quic.store.contract import MessageStore, StoredBundle
 from plumtree_quic.store.outbox import OutboxContents, OutboxStore
 from plumtree_quic.store.overrides import warn_if_bypassed
-from plumtree_quic.wire.keepers import declared_topics, pack_declarations
+from plumtree_quic.wire.job_stores import declared_topics, pack_declarations
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -49,7 +49,7 @@ _EMPTY = Intervals()
 
 
 @attrs.define(eq=False, repr=False)
-class Holdings:
+class JobIndexer:
     """Call `restore` first, and then `tick` and `trim`. `wake` asks a group's replicas now.
 
     `max_age_s` is the age up to which this node accepts a bundle from a peer.
@@ -66,10 +66,10 @@ class Holdings:
     _driver: Driver
     _directory: Directory
     _saved: SavedLedgers
-    archive: Archive
+    reader: RetainedReader
     own: OwnStreams
     _has_store: bool
-    _wake: Callable[[KeptGroup], None]
+    _wake: Callable[[OfferPlanner], None]
     _max_age_s: float
     expected: dict[Process, float] = attrs.field(factory=dict)
     outbox: Outbox | None = None
@@ -78,7 +78,7 @@ class Holdings:
     on_outbox_changed: Callable[[], None] = lambda: None
     is_retrying: bool = False
     _arrivals: TopicIndex = attrs.field(factory=SeqSets)
-    _groups_by_topics: dict[tuple[str, ...], frozenset[KeptGroup]] = attrs.field(factory=dict)
+    _groups_by_topics: dict[tuple[str, ...], frozenset[OfferPlanner]] = attrs.field(factory=dict)
     _follows_others: bool = True  # whether a group is declared here, or names this node
     _dropped_counts: Counter[str] = attrs.field(factory=Counter)  # since the last tick
     _timer: asyncio.TimerHandle | None = None
@@ -91,13 +91,13 @@ class Holdings:
 
     def __attrs_post_init__(self) -> None:
         decrypter = Decrypter(self._driver, self._driver.key_client)
-        self._delays = Delays(self._directory, self.archive, decrypter, self.own.__contains__)
+        self._delays = Delays(self._directory, self.reader, decrypter, self.own.__contains__)
 
     # --- startup ----------------------------------------------------------------------------------
 
     def restore(self) -> None:
         """Load the IDs under which the store's messages were published."""
-        streams = [each for each in self.archive.streams() if self.archive.retained(each)]
+        streams = [each for each in self.reader.streams() if self.reader.retained(each)]
         streams += [each for group in self._directory.groups for each in group.ledger.pending]
         self.own.restore(streams)
         for group in self._directory.groups:
@@ -115,7 +115,7 @@ class Holdings:
         """Index a store's outbox, and write to it from now on."""
         warn_if_bypassed(store)
         driver = self._driver
-        outbox = self.outbox = self.archive.outbox = Outbox(
+        outbox = self.outbox = self.reader.outbox = Outbox(
             store=store,
             keys=OutboxKeys(store, driver.trust, driver.keyring),
             adopted=Adopted(store),
@@ -133,7 +133,7 @@ class Holdings:
             self.add_own((member_key(origin), epoch), origin)
         outbox.restore(rows, contents.values)
         self.intake = Intake(
-            driver, cast(MessageStore, store), self._directory, self.own, self.archive, outbox
+            driver, cast(MessageStore, store), self._directory, self.own, self.reader, outbox
         )
         for group in self._directory.groups:
             for stream, seqs in group.ledger.pending.items():
@@ -174,7 +174,7 @@ class Holdings:
 
     def is_from_keeper(self, stream: Process) -> bool:
         """Whether a stream is from an instance of this node's identity."""
-        origin = self.archive.origin_of(stream)
+        origin = self.reader.origin_of(stream)
         return origin is not None and self._driver.streams.has_local_identity(origin)
 
     def _demand(self, stream: Process, span: Range) -> Demand:
@@ -308,7 +308,7 @@ class Holdings:
             self.outbox.put(bundle, origin, is_own=is_own, holders=holders)
             self.on_outbox_changed()
 
-    def _groups_on(self, topics: tuple[str, ...]) -> frozenset[KeptGroup]:
+    def _groups_on(self, topics: tuple[str, ...]) -> frozenset[OfferPlanner]:
         if (groups := self._groups_by_topics.get(topics)) is None:
             groups = self._groups_by_topics[topics] = frozenset(
                 each for each in self._directory.groups if any(map(each.ledger.topics.find, topics))
@@ -352,7 +352,7 @@ class Holdings:
         if groups := self._groups_on(bundle.topics):
             self.outbox.put(bundle, stored.origin, is_own=True, holders=groups)
             self.on_outbox_changed()
-            self.archive.index(bundle, self._arrivals)
+            self.reader.index(bundle, self._arrivals)
         else:
             self._arrivals[stream, None].add(bundle.first, bundle.last)
         if self._timer is None:
@@ -372,7 +372,7 @@ class Holdings:
         if stream in self.own or not (declarations := wire.declarations_of(bundle)):
             return
         index: TopicIndex = SeqSets()
-        self.archive.index(bundle, index)
+        self.reader.index(bundle, index)
         for ledger in (each.ledger for each in self._directory.groups):
             indexes = declared_topics(declarations, ledger.name, ledger.identity)
             for topic in (each for i, each in enumerate(bundle.topics) if i in indexes):
@@ -382,7 +382,7 @@ class Holdings:
 
     def _note_arrival(self, bundle: Bundle) -> None:
         self._note_declarations(bundle)
-        self.archive.index(bundle, self._arrivals)
+        self.reader.index(bundle, self._arrivals)
         if self._timer is None:
             self._flush_soon()
 
@@ -424,7 +424,7 @@ class Holdings:
             if was_idle and group.ledger.pending.awake:
                 group.pace.on_progress(time.monotonic())
                 self._wake(group)
-        if len(self.archive.unread) >= self._read_at_count:
+        if len(self.reader.unread) >= self._read_at_count:
             self._update_delays()
 
     def update_times(self) -> None:
@@ -435,9 +435,9 @@ class Holdings:
     def _update_delays(self) -> None:
         assert self.intake is not None
         self._delays.update(self.intake.waiting)
-        self._read_at_count = len(self.archive.unread) + MAX_UNREAD_BUNDLES
+        self._read_at_count = len(self.reader.unread) + MAX_UNREAD_BUNDLES
 
-    def _add(self, group: KeptGroup, index: TopicIndex, origin: NodeId | None = None) -> None:
+    def _add(self, group: OfferPlanner, index: TopicIndex, origin: NodeId | None = None) -> None:
         """`origin` is that of the only stream. A departed publisher is known by its bundles."""
         index = _select(index, lambda stream: self.keeps(group.ledger, stream))
         declared = group.ledger.declared
@@ -447,7 +447,7 @@ class Holdings:
         admitted: TopicIndex = SeqSets()
         for (stream, topic), seqs in index.items():
             ranges = seqs.ranges()
-            if self._needs_intake(declared, origin or self.archive.origin_of(stream), topic):
+            if self._needs_intake(declared, origin or self.reader.origin_of(stream), topic):
                 ranges = declared.seen.inside(stream, ranges)
             admitted.add((stream, topic), ranges)
         group.add(admitted, is_adopted=True)  # another keeper can have finished them already
@@ -465,7 +465,7 @@ class Holdings:
 
     # --- retained messages ------------------------------------------------------------------------
 
-    def _unloaded(self) -> tuple[list[DeclaredGroup], list[KeptGroup]]:
+    def _unloaded(self) -> tuple[list[DeclaredGroup], list[OfferPlanner]]:
         declared = [each for each in self._directory.declared.values() if not each.is_loaded]
         return declared, [each for each in self._directory.groups if not each.ledger.is_loaded]
 
@@ -477,16 +477,16 @@ class Holdings:
     async def load(self) -> None:
         """Add the retained messages to the new ledgers. Call this until `is_loaded`."""
         if not self._has_searched:
-            await self.own.search(self.archive)
+            await self.own.search(self.reader)
             self._has_searched = True
         declared, groups = self._unloaded()
         # If a ledger changes meanwhile, the scan may have skipped messages that it now needs.
         basis = {each: (each.ledger.shape.is_named, each.ledger.declared) for each in groups}
-        for stream in self.archive.streams():
+        for stream in self.reader.streams():
             owners = [each for each in declared if each in self._declared_for(stream)]
             keepers = [each for each in groups if self.keeps(each.ledger, stream)]
             for unknown in self._unknown(stream, owners, keepers) if owners or keepers else ():
-                async for bundles in self.archive.scan(stream, unknown):
+                async for bundles in self.reader.scan(stream, unknown):
                     self._load_bundles(stream, bundles, owners, keepers)
                     self.update_times()
                 await asyncio.sleep(0)
@@ -504,10 +504,10 @@ class Holdings:
             self.outbox.touch_all()
 
     def _unknown(
-        self, stream: Process, owners: Sequence[DeclaredGroup], keepers: Sequence[KeptGroup]
+        self, stream: Process, owners: Sequence[DeclaredGroup], keepers: Sequence[OfferPlanner]
     ) -> Iterator[Intervals]:
         """Yield the retained messages whose topic one of these must know, a window at a time."""
-        retained = self.archive.retained(stream)
+        retained = self.reader.retained(stream)
         first = 1
         while True:
             sources = (retained, self.outbox.held(stream) if self.outbox else _EMPTY)
@@ -536,7 +536,7 @@ class Holdings:
         stream: Process,
         bundles: Sequence[StoredBundle],
         owners: Sequence[DeclaredGroup],
-        keepers: Sequence[KeptGroup],
+        keepers: Sequence[OfferPlanner],
     ) -> None:
         self.flush()  # otherwise a ledger could learn of a job before its declared group
         outbox = self.outbox
@@ -549,7 +549,7 @@ class Holdings:
             if each.bundle.signed_at > cutoff_ms or held.covers(each.first, each.last)
             # The store may have evicted the beginning of a large message.
             if not each.bundle.is_chunk
-            or self.archive.has(stream, (each.bundle.chunk_range[0],) * 2)
+            or self.reader.has(stream, (each.bundle.chunk_range[0],) * 2)
             if not (outbox and outbox.adopted.covers(stream, each.first))
         ]
         index = self._index(bundles)
@@ -578,7 +578,7 @@ class Holdings:
     def _index(self, bundles: Sequence[StoredBundle]) -> TopicIndex:
         index: TopicIndex = SeqSets()
         for stored in bundles:
-            self.archive.index(stored.bundle, index)
+            self.reader.index(stored.bundle, index)
         return index
 
     def _copy(self, stream: Process, stored: StoredBundle) -> None:
@@ -587,7 +587,7 @@ class Holdings:
         bundle = stored.bundle
         span = bundle.whole_range
         # A large message is not pending until it is complete.
-        is_partial = bundle.is_chunk and not self.archive.has(stream, span)
+        is_partial = bundle.is_chunk and not self.reader.has(stream, span)
         if self._is_pending(stream, span):
             self.outbox.put(bundle, stored.origin, is_own=stream in self.own)
             self.outbox.touched[stream].add(*span)
@@ -641,20 +641,20 @@ class Holdings:
         self.expected = {stream: until for stream, until in self.expected.items() if until > now}
         if (outbox := self.outbox) is None:
             return
-        outbox.trim(self.archive.retained, self._is_pending)
+        outbox.trim(self.reader.retained, self._is_pending)
         outbox.keys.refresh()
         assert self.intake is not None
         self.intake.tick(now)
 
     def trim(self) -> None:
         """Forget what is known of messages that are gone."""
-        archive = self.archive
+        reader = self.reader
         outbox = self.outbox
         assert outbox is not None
-        archive.trim()
+        reader.trim()
         for declared in self._directory.declared.values():
             declared.trim(
-                lambda at: bool(outbox.held(at) or archive.retained(at)) or at in self.expected
+                lambda at: bool(outbox.held(at) or reader.retained(at)) or at in self.expected
             )
             open_streams = [*declared.pending, *declared.failed] if declared.retried else ()
             if declared.is_loaded and not any(map(self.is_from_keeper, open_streams)):
@@ -662,14 +662,14 @@ class Holdings:
         for group in self._directory.groups:
             for stream in [key for key, seqs in group.ledger.done.items() if seqs]:
                 if stream not in self.expected:
-                    group.ledger.compact(stream, (archive.retained(stream), outbox.held(stream)))
+                    group.ledger.compact(stream, (reader.retained(stream), outbox.held(stream)))
             self._forget_unretained(group.ledger.skipped)
         self._forget_unretained(self._directory.host.taken)
 
     def _forget_unretained(self, sets: SeqSets[Process]) -> None:
         assert self.outbox is not None
         for stream, seqs in list(sets.items()):
-            retained = (self.archive.retained(stream), self.outbox.held(stream))
+            retained = (self.reader.retained(stream), self.outbox.held(stream))
             gone = unretained(seqs, retained, len(seqs)) if any(retained) else seqs.ranges()
             sets.remove(stream, gone)
 

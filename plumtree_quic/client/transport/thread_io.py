@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from typing import Any, TypeVar
 
 from plumtree_quic.client.protocol.session import Session, WaiterSet
-from plumtree_quic.client.transport.driver import ClientDriver
+from plumtree_quic.client.transport.client_io import ClientIO
 from plumtree_quic.client.transport.workers import lock_to_wait_on
 from plumtree_quic.errors import LocalProtocolError, PlumtreeError
 
@@ -30,7 +30,7 @@ _IDLE_POLL_INTERVAL_S = 1.0  # every other caller; also the upper limit
 
 
 class Interrupted(Exception):
-    """`ThreadDriver.run` aborted a call because `is_interrupted` returned True."""
+    """`ThreadIO.run` aborted a call because `is_interrupted` returned True."""
 
 
 class _Sleeper:
@@ -64,10 +64,10 @@ class _Sleeper:
                 self.wakeup_socket.send(b"\0")
 
 
-class ThreadDriver(ClientDriver):
-    """A driver that runs in its callers' threads or greenlets, and has no thread of its own.
+class ThreadIO(ClientIO):
+    """Does the I/O in its callers' threads or greenlets, and has no thread of its own.
 
-    The driver looks up `select.poll` and `_thread.allocate_lock` on every wait, so it cooperates
+    It looks up `select.poll` and `_thread.allocate_lock` on every wait, so it cooperates
     with gevent no matter when gevent patches them. `_lock` is a native lock, which is safe because
     a greenlet never switches while holding it.
     """

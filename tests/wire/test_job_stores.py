@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 from plumtree_quic import Topic, wire
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import keepers
+from plumtree_quic.messages import job_stores
 from plumtree_quic.messages.groups import ForwardedBundle, Mark, Suspicion
-from plumtree_quic.messages.keepers import Answer, Offer, Progress, Question, SavedLedger, Shape
-from plumtree_quic.wire import keepers as codec
+from plumtree_quic.messages.job_stores import Answer, Offer, Progress, Question, SavedLedger, Shape
+from plumtree_quic.wire import job_stores as codec
 from plumtree_quic.wire.values import MAX_EPOCH, MAX_MILLISECONDS, MAX_SEQ
 
 API = NodeId("spiffe://shop/api#1")
@@ -56,7 +56,7 @@ LEDGER = SavedLedger(
     local_replica=STREAM,
     is_rolling_out=True,
 )
-INQUIRY = keepers.Inquiry(LEDGER.handler, API.identity, SHAPE.replicas, OFFER.questions)
+INQUIRY = job_stores.Inquiry(LEDGER.handler, API.identity, SHAPE.replicas, OFFER.questions)
 each_kind = pytest.mark.parametrize(
     ("value", "pack", "read"),
     [
@@ -114,21 +114,22 @@ def test_ledger_of_an_invalid_handler_is_rejected(handler):
 
 @pytest.mark.parametrize("has_retries", [False, True])
 def test_largest_answer_fits_in_one_frame(has_retries):
-    stream, share = (STREAM[0], MAX_EPOCH), keepers.MAX_RANGES // keepers.MAX_QUESTIONS
+    stream, share = (STREAM[0], MAX_EPOCH), job_stores.MAX_RANGES // job_stores.MAX_QUESTIONS
     share //= 2 if has_retries else 1
     ranges = ((MAX_SEQ, MAX_SEQ),) * share
-    size = keepers.MAX_SHAPE_BYTES // keepers.MAX_SHAPE_PATTERNS + 1
-    age = keepers.Age(MAX_MILLISECONDS, MAX_MILLISECONDS)
+    size = job_stores.MAX_SHAPE_BYTES // job_stores.MAX_SHAPE_PATTERNS + 1
+    age = job_stores.Age(MAX_MILLISECONDS, MAX_MILLISECONDS)
     progress = Progress(stream, MAX_SEQ, MAX_SEQ, 2 * ranges, ranges, ranges, ranges[: share // 2])
-    retries = ((MAX_SEQ, MAX_MILLISECONDS),) * (keepers.MAX_RETRIES // keepers.MAX_QUESTIONS)
+    retries = ((MAX_SEQ, MAX_MILLISECONDS),) * (job_stores.MAX_RETRIES // job_stores.MAX_QUESTIONS)
     answer = attrs.evolve(
         ANSWER,
         refuses_delays=True,
         progress=(progress._replace(retries=retries if has_retries else ()),)
-        * keepers.MAX_QUESTIONS,
-        announced=((Mark(stream, stream, Suspicion.POISON), ranges[:1]),) * keepers.MAX_ANNOUNCED,
-        shape=Shape(("t" * size,) * keepers.MAX_SHAPE_PATTERNS, (), is_named=True, age=age),
+        * job_stores.MAX_QUESTIONS,
+        announced=((Mark(stream, stream, Suspicion.POISON), ranges[:1]),)
+        * job_stores.MAX_ANNOUNCED,
+        shape=Shape(("t" * size,) * job_stores.MAX_SHAPE_PATTERNS, (), is_named=True, age=age),
         idle_s=MAX_SEQ,
-        waits_for=("g" * 48,) * keepers.MAX_AWAITED_GROUPS,
+        waits_for=("g" * 48,) * job_stores.MAX_AWAITED_GROUPS,
     )
     assert len(codec.pack_answer(answer)) <= wire.MAX_PAYLOAD_BYTES

@@ -8,20 +8,20 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from plumtree_quic.admin.failed_instances import InstanceJobs
+from plumtree_quic.admin.instance_jobs import InstanceJobs
 from plumtree_quic.api.failed import JobInfo
 from plumtree_quic.api.work import check_group_name
-from plumtree_quic.client.protocol.failed_jobs import (
+from plumtree_quic.client.protocol.frames import MAX_REPLY_BYTES, ClientFrame
+from plumtree_quic.client.protocol.jobs import (
     PAGE_SIZE,
     Page,
     pack_job,
     pack_page,
     unpack_ids,
 )
-from plumtree_quic.client.protocol.frames import MAX_REPLY_BYTES, ClientFrame
 from plumtree_quic.concurrency.threads import DaemonThreadPool
 from plumtree_quic.errors import ConfigError, MessageTooLarge
-from plumtree_quic.node.node import Node, lifecycle_of
+from plumtree_quic.node.node import Node, runtime_of
 
 _OWNER_THREADS = 4
 
@@ -100,7 +100,7 @@ class FailedJobCalls:
 
     def _is_shared(self, fields: dict[str, Any]) -> bool:
         # Any other node's subdirectories belong to unrelated nodes.
-        return fields.get("shared") is True and lifecycle_of(self._node).instance is not None
+        return fields.get("shared") is True and runtime_of(self._node).instance is not None
 
     async def list_jobs(
         self, _number: int, fields: dict[str, Any], _payload: bytes, *, is_owner: bool

@@ -10,8 +10,8 @@ import attrs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.builtin_names import subject_of
 from plumtree_quic.observe.application import KeptGroupStats
-from plumtree_quic.observe.callback_health import CallbackIssue
-from plumtree_quic.queues.job_store.archive import READ_RETRY_S, Archive
+from plumtree_quic.observe.callback_health import HealthIssue
+from plumtree_quic.queues.job_store.retained import READ_RETRY_S, RetainedReader
 from plumtree_quic.queues.protocol.job_store.declared import DeclaredGroup
 from plumtree_quic.queues.protocol.job_store.directory import (
     MAX_LEDGERS,
@@ -19,8 +19,8 @@ from plumtree_quic.queues.protocol.job_store.directory import (
     Candidate,
     Directory,
 )
-from plumtree_quic.queues.protocol.job_store.kept_group import SWEEP_INTERVAL_S, KeptGroup
 from plumtree_quic.queues.protocol.job_store.ledger import Ledger
+from plumtree_quic.queues.protocol.job_store.offer_planner import SWEEP_INTERVAL_S, OfferPlanner
 from plumtree_quic.store.contract import MessageStore
 
 logger = logging.getLogger("plumtree_quic")
@@ -44,7 +44,7 @@ _FORGET_GROUP = "forget_group, which deletes a group's pending and failed jobs"
 
 
 @attrs.define(eq=False, repr=False)
-class KeeperHealth:
+class JobStoreHealth:
     """The health of one keeper's groups. Other threads may read the attributes.
 
     Attributes:
@@ -55,7 +55,7 @@ class KeeperHealth:
     """
 
     _directory: Directory
-    _archive: Archive
+    _reader: RetainedReader
     _store: MessageStore | None
     _corrupt_names: Collection[str]
     _reduced_names: Container[str]
@@ -150,7 +150,7 @@ class KeeperHealth:
 
     def _declared_problems(self, declared: DeclaredGroup, now: float) -> Iterator[str]:
         """Yield the problems that its ledgers do not have."""
-        assert self._archive.outbox is not None
+        assert self._reader.outbox is not None
         served = [group.ledger for group in self._directory.serving(declared) if group.replicas]
         is_settled = now >= self._started_at + SWEEP_INTERVAL_S and not (
             self._directory.ungreeted(declared) or any(not each.is_loaded for each in served)
@@ -176,7 +176,7 @@ class KeeperHealth:
                     break
         if declared.failed:
             yield _FAILED
-        is_full = self._archive.outbox.declared_share >= WARNING_SHARE
+        is_full = self._reader.outbox.declared_share >= WARNING_SHARE
         if is_full and (declared.pending or declared.failed):
             yield "has work in an outbox that is a third full or more; a full one rejects new work"
         if declared.has_publishers:
@@ -199,12 +199,12 @@ class KeeperHealth:
                 f"keeper, or run `plumtree-quic forget-keeper {declared.name} {each.instance}`"
             )
 
-    def _problem(self, group: KeptGroup, now: float, *, may_relay: bool) -> str:
+    def _problem(self, group: OfferPlanner, now: float, *, may_relay: bool) -> str:
         problems = []
         if _is_left_to_keepers(group):
             return ""
         is_waiting = group.ledger.pending or not group.ledger.is_loaded
-        if is_waiting and now - self._archive.read_failed_at < 3 * READ_RETRY_S:
+        if is_waiting and now - self._reader.read_failed_at < 3 * READ_RETRY_S:
             problems.append("waits for messages that this node cannot read from its store")
         elif problem := group.problem(now, group.ledger.pending.awake):
             limit = "" if group.ledger.declared else " until they expire"
@@ -231,7 +231,7 @@ class KeeperHealth:
         node = f"a node with the identity {ledger.identity}" if is_described else "this node"
         return f"end the group with `plumtree-quic forget-group {ledger.name}` on {node}"
 
-    def _used(self, group: KeptGroup) -> float:
+    def _used(self, group: OfferPlanner) -> float:
         is_at_risk = group.ledger.is_loaded and not _is_left_to_keepers(group)
         # A working group's jobs are the last to be evicted.
         is_working = bool(group.replicas) and group.pace.is_progressing(time.monotonic())
@@ -241,13 +241,13 @@ class KeeperHealth:
         # A job that was delayed can come before one that has waited longer.
         sets = (pending.awake, pending.untimed) if pending.woken else (pending.awake,)
         oldest = (at for jobs in sets if is_at_risk for at in group.oldest_unconfirmed(held, jobs))
-        shares = (self._archive.used(*each, counts_space=not is_working) for each in oldest)
+        shares = (self._reader.used(*each, counts_space=not is_working) for each in oldest)
         return max(shares, default=0.0)
 
-    def issues(self) -> list[CallbackIssue]:
+    def issues(self) -> list[HealthIssue]:
         """Return the problems for `Node.health`. Thread-safe."""
         problems = self.problems.items()
-        return [CallbackIssue(f"group {name!r}", problem=problem) for name, problem in problems]
+        return [HealthIssue(f"group {name!r}", problem=problem) for name, problem in problems]
 
     def retired_names(self) -> list[str]:
         """Return the names whose groups were all retired by their own identity. Thread-safe."""
@@ -261,9 +261,9 @@ class KeeperHealth:
         names = set(by_name).union(self.problems, self._directory.declared, self._corrupt_names)
         return [self._stats_of(name, by_name[name]) for name in sorted(names)]
 
-    def _stats_of(self, name: str, groups: list[KeptGroup]) -> KeptGroupStats:
+    def _stats_of(self, name: str, groups: list[OfferPlanner]) -> KeptGroupStats:
         declared = self._directory.declared.get(name)
-        outbox = self._archive.outbox
+        outbox = self._reader.outbox
         failed = self._directory.jobs_of(name, groups).failed()
         if declared is None or outbox is None:
             current = [group for group in groups if not group.ledger.is_replaced]
@@ -284,7 +284,7 @@ class KeeperHealth:
             scheduled = len(declared.pending.asleep)
             used = min(1.0, outbox.declared_share)
         ages_s = [
-            self._archive.age_s(stream, seqs.lowest)
+            self._reader.age_s(stream, seqs.lowest)
             for jobs in (failed, *(each.untimed for each in sets))
             for stream, seqs in jobs.items()
         ]
@@ -311,7 +311,7 @@ class KeeperHealth:
         )
 
 
-def _is_left_to_keepers(group: KeptGroup) -> bool:
+def _is_left_to_keepers(group: OfferPlanner) -> bool:
     ledger = group.ledger
     return ledger.has_keeper_with_publishers and not (ledger.declared or ledger.shape.is_named)
 

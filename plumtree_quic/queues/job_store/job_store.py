@@ -29,36 +29,36 @@ from plumtree_quic.errors import (
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.builtin_names import subject_of
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import MAX_KEPT_S, Answer, Declaration, Offer
+from plumtree_quic.messages.job_stores import MAX_KEPT_S, Answer, Declaration, Offer
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.observe.application import KeptGroupStats
 from plumtree_quic.proto.broadcast.expiry import CLOCK_SKEW_S
-from plumtree_quic.queues.job_store.archive import Archive
 from plumtree_quic.queues.job_store.cancellation import Cancellation
 from plumtree_quic.queues.job_store.comparisons import Comparisons
 from plumtree_quic.queues.job_store.copies import Copies
-from plumtree_quic.queues.job_store.courier import Courier
 from plumtree_quic.queues.job_store.declarations import check_change, undeclared_error
 from plumtree_quic.queues.job_store.departure import Departure
 from plumtree_quic.queues.job_store.failed_jobs import FailedJobs
-from plumtree_quic.queues.job_store.holdings import Holdings
+from plumtree_quic.queues.job_store.health import JobStoreHealth
+from plumtree_quic.queues.job_store.indexer import JobIndexer
 from plumtree_quic.queues.job_store.inquiries import Inquiries
 from plumtree_quic.queues.job_store.jobs import Jobs
-from plumtree_quic.queues.job_store.keeper_health import KeeperHealth
+from plumtree_quic.queues.job_store.offer_sender import OfferSender
 from plumtree_quic.queues.job_store.outbox_limit import OutboxLimit
 from plumtree_quic.queues.job_store.outbox_wait import OutboxWait
 from plumtree_quic.queues.job_store.own_streams import OwnStreams
 from plumtree_quic.queues.job_store.reductions import Reductions
+from plumtree_quic.queues.job_store.retained import RetainedReader
 from plumtree_quic.queues.job_store.saved_ledgers import SavedLedgers
 from plumtree_quic.queues.protocol.job_store.directory import Advertisers, Candidate, Directory
-from plumtree_quic.queues.protocol.job_store.kept_group import (
+from plumtree_quic.queues.protocol.job_store.ledger import Host
+from plumtree_quic.queues.protocol.job_store.offer_planner import (
     CALL_TIMEOUT_S,
     FIRST_CALL_TIMEOUT_S,
     POLL_INTERVAL_S,
     SWEEP_INTERVAL_S,
-    KeptGroup,
+    OfferPlanner,
 )
-from plumtree_quic.queues.protocol.job_store.ledger import Host
 from plumtree_quic.queues.protocol.job_store.refusals import Refusals
 from plumtree_quic.rpc.requests import OutgoingRequest, Requests
 from plumtree_quic.runtime.state import NodeState
@@ -66,7 +66,7 @@ from plumtree_quic.runtime.supervisor import SupervisedTask
 from plumtree_quic.store.factory import max_message_age_s
 from plumtree_quic.store.memory import MemoryStore
 from plumtree_quic.store.outbox import OutboxContents, OutboxStore
-from plumtree_quic.wire.keepers import pack_offer, read_answer
+from plumtree_quic.wire.job_stores import pack_offer, read_answer
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -83,7 +83,7 @@ RESTART_GRACE_S = 60.0
 ASLEEP_CHECK_INTERVAL_S = 10.0
 
 
-class Keeper:
+class JobStore:
     """Call `tick` every second. `ledgers` and `contents` are what the store has recovered.
 
     `calling_group` returns the queue group whose call is running the current code, or "".
@@ -110,7 +110,7 @@ class Keeper:
         self._store = store
         self._reductions = Reductions(store, contents.values)
         self._local_id = driver.node_id
-        self._archive = Archive(streams, store)
+        self._reader = RetainedReader(streams, store)
         self._saved = SavedLedgers(store, ledgers)
         self._own = OwnStreams(self._local_id, self._saved)
         directory = self.directory = Directory(member_key(self._local_id))
@@ -120,36 +120,36 @@ class Keeper:
             may_read=lambda identity, topic: driver.policy.may_read(identity, topic),  # noqa: PLW0108
         )
         directory.unix_offset_s = time.time() - time.monotonic()
-        self.holdings = Holdings(
+        self.indexer = JobIndexer(
             driver=driver,
             directory=directory,
             saved=self._saved,
-            archive=self._archive,
+            reader=self._reader,
             own=self._own,
             has_store=store is not None,
             wake=self.wake,
             # The limit allows for skew, and the publisher's clock can be ahead as well.
             max_age_s=max_message_age_s(config, store) + 2 * CLOCK_SKEW_S,
         )
-        self.outbox_limit = OutboxLimit(self._local_id, directory, self.holdings)
-        self.jobs = Jobs(directory, self.holdings, state.driver)
+        self.outbox_limit = OutboxLimit(self._local_id, directory, self.indexer)
+        self.jobs = Jobs(directory, self.indexer, state.driver)
         self.failed_jobs = FailedJobs(
-            directory, self.holdings, self.jobs, lambda: driver.policy, self.save_now
+            directory, self.indexer, self.jobs, lambda: driver.policy, self.save_now
         )
-        self.comparisons = Comparisons(driver, requests, directory, self.holdings)
+        self.comparisons = Comparisons(driver, requests, directory, self.indexer)
         self.cancellation = Cancellation(
             local_id=self._local_id,
             directory=directory,
-            holdings=self.holdings,
+            indexer=self.indexer,
             jobs=self.jobs,
             save=self.save_now,
             wake=self.wake,
             prompt=self.comparisons.prompt,
         )
         self._started_at = time.monotonic()
-        self.health = KeeperHealth(
+        self.health = JobStoreHealth(
             directory=directory,
-            archive=self._archive,
+            reader=self._reader,
             store=store,
             corrupt_names=self._saved.corrupt_names,
             reduced_names=self._reductions,
@@ -159,27 +159,27 @@ class Keeper:
             driver=driver,
             store=store,
             directory=directory,
-            holdings=self.holdings,
+            indexer=self.indexer,
             save=self._save_unless_busy,
             on_prompted=self.comparisons.on_prompted,
         )
         self._inquiries = Inquiries(
-            driver, streams, requests, directory, self._archive, self.copies.confirmable
+            driver, streams, requests, directory, self._reader, self.copies.confirmable
         )
         is_durable = store is not None and store.durable
-        self.departure = Departure(directory, self.holdings, self._inquiries, is_durable, self.wake)
+        self.departure = Departure(directory, self.indexer, self._inquiries, is_durable, self.wake)
         self._has_published = False
         self.answered = Waiters()
         self.outbox_wait = OutboxWait(
             directory=directory,
-            holdings=self.holdings,
+            indexer=self.indexer,
             policy=lambda: driver.policy,
             calling_group=calling_group,
             is_open=lambda: state.accepts_broadcasts and state.is_live(),
             wake=self.wake,
             answered=self.answered,
         )
-        self._couriers: dict[KeptGroup, Courier] = {}
+        self._offer_senders: dict[OfferPlanner, OfferSender] = {}
         self._tasks: dict[Hashable, SupervisedTask] = {}
         self._just_greeted: dict[Process, None] = {}
         self._checked_at = -inf
@@ -191,30 +191,30 @@ class Keeper:
         directory.declared = {
             each.name: each for each in self._saved.read_declared(contents.values)
         }
-        self.holdings.restore()
+        self.indexer.restore()
         self._open_outbox(config.storage, contents)
         if directory.groups:
             directory.expires_from = self._started_at + RESTART_GRACE_S
         directory.link()
         # For example, these were published under another identity.
-        self.holdings.remove_unkept("abandoned")
+        self.indexer.remove_unkept("abandoned")
 
     def _open_outbox(self, storage: StorageConfig, contents: OutboxContents) -> None:
         store = self._store
-        holdings = self.holdings
+        indexer = self.indexer
         is_short = store is not None and store.retention_s < MIN_EXTENDED_RETENTION_S
         default_s = store.retention_s if store is not None and is_short else MAX_KEPT_S
         retention_s = storage.work_retention or default_s
         if store is not None and isinstance(store, OutboxStore):
-            holdings.open_outbox(store, contents, retention_s, self._streams.when_durable)
+            indexer.open_outbox(store, contents, retention_s, self._streams.when_durable)
             if store.durable:
-                self._driver.publisher.declare_with(holdings.declarations)
+                self._driver.publisher.declare_with(indexer.declarations)
         else:
             memory = MemoryStore(messages_max=storage.max_messages, bytes_max=storage.max_bytes)
-            holdings.open_outbox(memory, contents, retention_s, lambda _: asyncio.sleep(0))
-        assert holdings.outbox is not None
-        holdings.outbox.max_share = self.outbox_wait.max_share
-        holdings.on_outbox_changed = self.outbox_wait.update
+            indexer.open_outbox(memory, contents, retention_s, lambda _: asyncio.sleep(0))
+        assert indexer.outbox is not None
+        indexer.outbox.max_share = self.outbox_wait.max_share
+        indexer.on_outbox_changed = self.outbox_wait.update
 
     def _lists_failures(self, stream: Process) -> bool:
         member = self._driver.members.get(stream[0])
@@ -230,9 +230,9 @@ class Keeper:
 
     async def _load(self) -> None:
         """Add the retained messages to the new ledgers."""
-        while not self.holdings.is_loaded:
+        while not self.indexer.is_loaded:
             started_at = time.monotonic()
-            await self.holdings.load()
+            await self.indexer.load()
             self._update()
             # A member that keeps advertising new groups must not keep this node busy.
             await asyncio.sleep(LOAD_PAUSE_FACTOR * (time.monotonic() - started_at))
@@ -248,13 +248,13 @@ class Keeper:
 
     def declare(self, declaration: Declaration) -> None:
         """See `Node.keep_for`."""
-        self.holdings.flush()
+        self.indexer.flush()
         if (stored := self.directory.declared.get(declaration.name)) is not None:
-            outbox = self.holdings.outbox
+            outbox = self.indexer.outbox
             assert outbox is not None
             rows = ((at, outbox.held(at).ranges(), at in self._own) for at in outbox.streams())
             check_change(stored, declaration, rows)
-        if declaration.name in self._saved.corrupt_names and (outbox := self.holdings.outbox):
+        if declaration.name in self._saved.corrupt_names and (outbox := self.indexer.outbox):
             for group in self.directory.named(declaration.name):
                 group.ledger.recover_failed(outbox.held)
         self.directory.declare(declaration)
@@ -267,25 +267,25 @@ class Keeper:
     def _update(self) -> None:
         """Apply the directory's decisions, and start and stop tasks accordingly."""
         # The arrivals were indexed for the current ledgers, so a new one must not get them.
-        self.holdings.flush()
+        self.indexer.flush()
         directory = self.directory
         now = time.monotonic()
         before = set(directory.groups)
         directory.unix_offset_s = time.time() - now
         changed = directory.update(now)
         self._retire(now)
-        self.holdings.on_groups_changed()
+        self.indexer.on_groups_changed()
         if not before.issubset(directory.groups):
             self._on_group_removed()
-        self._couriers = {each: self._courier(each) for each in directory.groups}
+        self._offer_senders = {each: self._offer_sender(each) for each in directory.groups}
         work: dict[Hashable, Callable[[], Coroutine[Any, Any, None]]] = {
-            group: courier.run for group, courier in self._couriers.items()
+            group: offer_sender.run for group, offer_sender in self._offer_senders.items()
         }
         work |= {key: partial(self._greet, key) for key in directory.to_greet}
         for declared in filter(lambda each: each.has_publishers, directory.declared.values()):
             for function in (self.comparisons.compare, self.comparisons.refill):
                 work[function, declared] = partial(function, declared)
-        if None in self._tasks or not self.holdings.is_loaded:
+        if None in self._tasks or not self.indexer.is_loaded:
             work[None] = self._load
         # A call that is likely to time out must not delay the call to a new replica.
         stalled = {group for group in changed if group.is_failing}
@@ -311,7 +311,7 @@ class Keeper:
                     extra={"event": "group.forgotten"},
                 )
 
-    def _wake_all(self, groups: Iterable[KeptGroup], since: float) -> None:
+    def _wake_all(self, groups: Iterable[OfferPlanner], since: float) -> None:
         for group in groups:
             # Otherwise, only the target would know that this keeper gets those instances' results.
             if self._own.has_former_ids:
@@ -324,19 +324,19 @@ class Keeper:
         self._wake_all(self.directory.groups, since=-inf)
 
     def _on_group_removed(self) -> None:
-        if self.holdings.outbox is not None:
-            self.holdings.outbox.touch_all()
+        if self.indexer.outbox is not None:
+            self.indexer.outbox.touch_all()
 
-    def _courier(self, group: KeptGroup) -> Courier:
-        return self._couriers.get(group) or Courier(
+    def _offer_sender(self, group: OfferPlanner) -> OfferSender:
+        return self._offer_senders.get(group) or OfferSender(
             group=group,
-            archive=self._archive,
+            reader=self._reader,
             own=self._own,
             trust=self._driver.trust,
             call=self._call,
             is_linked=self._is_linked,
             rtt_s=self._requests.transport.channel.rtt_s,
-            before_offer=self.holdings.flush,
+            before_offer=self.indexer.flush,
             on_answer=self._on_answer,
             refusals=Refusals(group),
         )
@@ -344,14 +344,14 @@ class Keeper:
     def _is_linked(self, member: NodeId) -> bool:
         return self._requests.transport.link(member) is not None
 
-    def wake(self, group: KeptGroup) -> None:
+    def wake(self, group: OfferPlanner) -> None:
         """Ask one of the group's replicas now."""
-        if (courier := self._couriers.get(group)) is not None:
-            courier.wake.set()
+        if (offer_sender := self._offer_senders.get(group)) is not None:
+            offer_sender.wake.set()
 
     def forget(self, name: str, *, is_described: bool) -> int:
         """See `Node.forget_group`. A group that `is_described` may have no ledger yet."""
-        self.holdings.flush()
+        self.indexer.flush()
         directory = self.directory
         groups = directory.named(name)
         declared = directory.declared.get(name)
@@ -380,7 +380,7 @@ class Keeper:
         directory.remembered = {
             key: shape for key, shape in directory.remembered.items() if subject_of(key[0]) != name
         }
-        if name in self._saved.corrupt_names and (outbox := self.holdings.outbox) is not None:
+        if name in self._saved.corrupt_names and (outbox := self.indexer.outbox) is not None:
             # Its record cannot say which of the rows were its jobs.
             others = (
                 each.pending.size() + each.failed.size() for each in directory.declared.values()
@@ -455,9 +455,9 @@ class Keeper:
                 self._update()
         return answer
 
-    async def _on_answer(self, group: KeptGroup) -> None:
+    async def _on_answer(self, group: OfferPlanner) -> None:
         self.answered.wake()
-        self.holdings.update_outbox()
+        self.indexer.update_outbox()
         if group.ledger.marks and group.local_announcement()[0] is not None:
             # This process is its own witness. Before the next message starts, the store must know
             # which one that is, and that the last suspect has finished.
@@ -469,26 +469,26 @@ class Keeper:
         """Answer another keeper."""
         if self._is_closed:
             return None
-        self.holdings.flush()
+        self.indexer.flush()
         return self._inquiries.answer(caller, payload, is_retaining=self.departure.is_retaining)
 
     # --- periodic work and shutdown ---------------------------------------------------------------
 
     def tick(self) -> None:
         """Count the expired messages, save the ledgers, and update health."""
-        self.holdings.update_times()
+        self.indexer.update_times()
         now = time.monotonic()
         directory = self.directory
-        self.holdings.tick()
+        self.indexer.tick()
         for group in directory.groups:
-            group.sweep(self._archive.available, now, self.holdings.expected)
+            group.sweep(self._reader.available, now, self.indexer.expected)
         if now >= self._checked_at + ASLEEP_CHECK_INTERVAL_S or not self._has_only_sleeping_jobs():
             self._check_streams(now)
         may_relay = self._driver.policy.may_relay(self._local_id)
-        for group, courier in self._couriers.items():
+        for group, offer_sender in self._offer_senders.items():
             if group.ledger.untold:
-                courier.wake.set()  # they can come from another keeper while it is idle
-            refused = courier.refusals.take(now)
+                offer_sender.wake.set()  # they can come from another keeper while it is idle
+            refused = offer_sender.refusals.take(now)
             owner = group.ledger.declared
             # Otherwise the fault is this keeper's, and the others can deliver the jobs.
             if owner is not None and (not owner.has_publishers or may_relay):
@@ -513,9 +513,9 @@ class Keeper:
         """Do the periodic work whose cost grows with the number of publishers."""
         self._checked_at = now
         directory = self.directory
-        self.holdings.trim()
+        self.indexer.trim()
         # By then, the replicas that hold old jobs are known.
-        if now >= self._started_at + SWEEP_INTERVAL_S and self.holdings.is_loaded:
+        if now >= self._started_at + SWEEP_INTERVAL_S and self.indexer.is_loaded:
             for declared in directory.declared.values():
                 if not directory.ungreeted(declared):
                     directory.clear_told(declared)
@@ -532,7 +532,7 @@ class Keeper:
 
     def group_stats(self) -> list[KeptGroupStats]:
         """Return the current state of the groups, by name."""
-        self.holdings.update_times()
+        self.indexer.update_times()
         return self.health.group_stats()
 
     def _update_health(self) -> None:
@@ -549,20 +549,20 @@ class Keeper:
         self.failed_jobs.log_given_up()
         saved = self._saved
         written_before = saved.written_bytes
-        self.holdings.update_outbox()
+        self.indexer.update_outbox()
         declared_ticket = saved.save_declared(self.directory.declared)
         ticket = saved.save(self.directory, is_last=is_last) or declared_ticket
         self._save_ticket = max(self._save_ticket, ticket)
         self._commit_outbox()
-        if self.holdings.outbox is not None:
-            self.holdings.outbox.adopted.trim(self._archive.retained)
+        if self.indexer.outbox is not None:
+            self.indexer.outbox.adopted.trim(self._reader.retained)
         pause_s = (saved.written_bytes - written_before) / MAX_SAVED_BYTES_PER_S
         self._save_at = time.monotonic() + pause_s
         return ticket
 
     def _commit_outbox(self) -> None:
-        if self.holdings.outbox is not None:
-            self.holdings.outbox.commit()
+        if self.indexer.outbox is not None:
+            self.indexer.outbox.commit()
 
     def _save_declared(self) -> int:
         for declared in self.directory.declared.values():
@@ -574,14 +574,14 @@ class Keeper:
 
     async def save_now(self) -> None:
         """Save the ledgers, and wait until the last change to a declared group is durable."""
-        self.holdings.update_times()
+        self.indexer.update_times()
         ticket = self._save_declared()
         self._update_health()
         await self._streams.when_durable(ticket)
 
     def busy_names(self) -> list[str]:
         """Return the groups that have yet to finish pending messages, and are able to."""
-        self.holdings.update_times()
+        self.indexer.update_times()
         names = [subject_of(handler) for handler, _ in self.directory.unknown]
         for group in self.directory.groups:
             if group.replicas and (group.ledger.pending.awake or not group.ledger.is_loaded):
@@ -590,7 +590,7 @@ class Keeper:
 
     def save_and_report(self) -> NotCovered | None:
         """Save the ledgers, and see `Departure.report`."""
-        self.holdings.update_times()
+        self.indexer.update_times()
         self.failed_jobs.log_given_up()
         # A process that never outlasts the grace period would otherwise never end a group.
         if not self._driver.member_sync.is_pending and self._requests.transport.links():
@@ -599,7 +599,7 @@ class Keeper:
         for group in self.directory.groups:
             group.ledger.on_reported()  # the last loss report follows, and has no rate limit
         self._save(is_last=True)
-        self.holdings.close()
+        self.indexer.close()
         return self.departure.report()
 
     def close(self) -> None:
@@ -607,7 +607,7 @@ class Keeper:
         self._is_closed = True
         self._inquiries.close()
         self.copies.close()
-        self.holdings.close()
+        self.indexer.close()
         for task in self._tasks.values():
             task.cancel()
         self.answered.wake()

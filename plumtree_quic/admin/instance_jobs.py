@@ -22,7 +22,7 @@ from plumtree_quic.admin.control_client import (
 from plumtree_quic.admin.instances import ask_each, instance_sockets
 from plumtree_quic.api.failed import JobInfo
 from plumtree_quic.api.message import Message
-from plumtree_quic.client.protocol.failed_jobs import pack_ids, unpack_job, unpack_page
+from plumtree_quic.client.protocol.jobs import pack_ids, unpack_job, unpack_page
 from plumtree_quic.concurrency.threads import DaemonThreadPool
 from plumtree_quic.errors import ConfigError, NotCovered, PlumtreeError, quote
 from plumtree_quic.ids import MessageId, unique_text

@@ -1,4 +1,4 @@
-"""Makes a keeper's calls for one durable group, as its `KeptGroup` decides."""
+"""Makes a keeper's calls for one durable group, as its `OfferPlanner` decides."""
 
 import asyncio
 import contextlib
@@ -14,12 +14,18 @@ from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import ForwardedBundle, Process, SeqRanges
-from plumtree_quic.messages.keepers import MAX_FORMER_IDS, MAX_QUESTIONS, MAX_RANGES, Answer, Offer
+from plumtree_quic.messages.job_stores import (
+    MAX_FORMER_IDS,
+    MAX_QUESTIONS,
+    MAX_RANGES,
+    Answer,
+    Offer,
+)
 from plumtree_quic.messages.signed import Bundle, Range
-from plumtree_quic.queues.job_store.archive import Archive
 from plumtree_quic.queues.job_store.own_streams import OwnStreams
-from plumtree_quic.queues.protocol.job_store.kept_group import FIRST_CALL_TIMEOUT_S, KeptGroup
+from plumtree_quic.queues.job_store.retained import RetainedReader
 from plumtree_quic.queues.protocol.job_store.ledger import TopicIndex
+from plumtree_quic.queues.protocol.job_store.offer_planner import FIRST_CALL_TIMEOUT_S, OfferPlanner
 from plumtree_quic.queues.protocol.job_store.refusals import Refusals
 from plumtree_quic.queues.protocol.replica.forwarder import SLICE_MESSAGES
 from plumtree_quic.queues.protocol.replica.page_size import PAGE_BYTES, PageSize
@@ -34,21 +40,21 @@ Call = Callable[[str, Process, NodeId, Offer, float], Awaitable[Answer]]
 
 
 @attrs.define(eq=False, repr=False)
-class Courier:
+class OfferSender:
     """Set `wake` to make the next call at once. `on_answer` is awaited after each answer.
 
     `rtt_s` returns the round-trip time to a member, or 0 if its link supports only small pages.
     """
 
-    _group: KeptGroup
-    _archive: Archive
+    _group: OfferPlanner
+    _reader: RetainedReader
     _own: OwnStreams
     _trust: Trust
     _call: Call
     _is_linked: Callable[[NodeId], bool]
     _rtt_s: Callable[[NodeId], float]
     _before_offer: Callable[[], None]
-    _on_answer: Callable[[KeptGroup], Awaitable[None]]
+    _on_answer: Callable[[OfferPlanner], Awaitable[None]]
     refusals: Refusals
     wake: asyncio.Event = attrs.field(factory=asyncio.Event)
     _page_size: PageSize = attrs.field(factory=PageSize)
@@ -68,7 +74,7 @@ class Courier:
                     if (due := group.next_due()) is not None:
                         await self._offer(*target, *due)
                     else:
-                        group.skip_expired(self._archive.available)
+                        group.skip_expired(self._reader.available)
                         await self._send(*target, [])
                 except PlumtreeError:
                     group.on_failure(target[0], time.monotonic())
@@ -95,7 +101,7 @@ class Courier:
         size = 0
         count = 0
         limit = self._page_limit(member, stream, seqs.lowest)
-        async for stored in self._archive.read(stream, seqs):
+        async for stored in self._reader.read(stream, seqs):
             bundle = stored.bundle
             if not self._is_acceptable(bundle):
                 continue  # it would raise a false alarm at the replica
@@ -133,18 +139,18 @@ class Courier:
         return self._page_size.limit(self._rtt_s(member), time.monotonic())
 
     def _is_acceptable(self, bundle: Bundle) -> bool:
-        outbox = self._archive.outbox
+        outbox = self._reader.outbox
         return outbox is None or outbox.keys.is_acceptable(bundle.key_id, bundle.signed_at)
 
     def _chain_of(self, key_id: bytes) -> tuple[bytes, ...]:
-        outbox = self._archive.outbox
+        outbox = self._reader.outbox
         return self._trust.chain_of(key_id) or (outbox.keys.chain_of(key_id) if outbox else ())
 
     def _finished_in(self, bundle: Bundle) -> list[Range]:
         stream = (bundle.origin, bundle.epoch)
         index: TopicIndex = SeqSets()
         if self._group.ledger.done.inside(stream, [(bundle.first, bundle.last)]):
-            self._archive.index(bundle, index)
+            self._reader.index(bundle, index)
         return self._group.finished_in(stream, bundle.first, index, is_own=stream in self._own)
 
     def _done_rows(self, page: list[StoredBundle]) -> SeqRanges:

@@ -1,7 +1,7 @@
 """Socket I/O for client sessions. Subclasses implement waiting, with asyncio or with threads.
 
 A session is one socket connection to a node. A client's coroutines run one at a time and await only
-`ClientDriver.wait`, which lets the blocking and asyncio clients share them. A step is a coroutine's
+`ClientIO.wait`, which lets the blocking and asyncio clients share them. A step is a coroutine's
 execution between two waits.
 """
 
@@ -23,7 +23,7 @@ from plumtree_quic.system import peer_pid, socket_address
 _SEND_FLAGS = getattr(_socket, "MSG_NOSIGNAL", 0)
 
 
-class ClientDriver(ABC):
+class ClientIO(ABC):
     """Owns the non-blocking sockets of one client in one process.
 
     Attributes:
@@ -40,7 +40,7 @@ class ClientDriver(ABC):
         register_fork_hook(self, self._after_fork)
 
     def _after_fork(self) -> None:
-        if self._pid != os.getpid():  # equal if a fork hook created this driver in the child
+        if self._pid != os.getpid():  # equal if a fork hook created this object in the child
             self.disown()
 
     @abstractmethod

@@ -34,7 +34,7 @@ from plumtree_quic import structs
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import MarkRanges, Positions, Process
-from plumtree_quic.messages.keepers import (
+from plumtree_quic.messages.job_stores import (
     MAX_QUESTIONS,
     MAX_RANGES,
     Answer,
@@ -188,7 +188,7 @@ class _Visit:
 
 
 @attrs.define(eq=False, repr=False)
-class KeptGroup:
+class OfferPlanner:
     """One ledger and its replicas. Call `choose`, and pass the outcome of each offer back.
 
     Attributes:

@@ -30,7 +30,7 @@ DUE_NAME = DUE_HEADER.encode()
 
 
 @attrs.define(eq=False, repr=False)
-class Archive:
+class RetainedReader:
     """The retained messages.
 
     Attributes:

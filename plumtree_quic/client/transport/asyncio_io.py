@@ -8,11 +8,11 @@ from contextvars import Context
 from typing import Any
 
 from plumtree_quic.client.protocol.session import Session, WaiterSet
-from plumtree_quic.client.transport.driver import ClientDriver
+from plumtree_quic.client.transport.client_io import ClientIO
 from plumtree_quic.concurrency.tasks import spawn
 
 
-class AsyncioDriver(ClientDriver):
+class AsyncioIO(ClientIO):
     """Performs a client's socket I/O on the running event loop."""
 
     def __init__(self) -> None:

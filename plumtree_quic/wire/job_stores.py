@@ -12,10 +12,10 @@ from plumtree_quic.config.patterns import Topic, compile_patterns
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages import keepers
+from plumtree_quic.messages import job_stores
 from plumtree_quic.messages.builtin_names import KEEP_PREFIX
 from plumtree_quic.messages.groups import Process
-from plumtree_quic.messages.keepers import (
+from plumtree_quic.messages.job_stores import (
     Age,
     Answer,
     Inquiry,
@@ -63,9 +63,11 @@ def read_offer(data: bytes) -> Offer:
         has_store=read_flag(fields[2]),
         has_marks=read_flag(fields[3]),
         confirms=read_integer(fields[4], 0, MAX_SEQ),
-        former_ids=tuple(map(groups.read_node_id, read_array(fields[5], keepers.MAX_FORMER_IDS))),
-        questions=tuple(map(_read_question, read_rows(fields[6], keepers.MAX_QUESTIONS, 4))),
-        barriers=groups.read_numbers(read_array(fields[7], keepers.MAX_QUESTIONS), 1),
+        former_ids=tuple(
+            map(groups.read_node_id, read_array(fields[5], job_stores.MAX_FORMER_IDS))
+        ),
+        questions=tuple(map(_read_question, read_rows(fields[6], job_stores.MAX_QUESTIONS, 4))),
+        barriers=groups.read_numbers(read_array(fields[7], job_stores.MAX_QUESTIONS), 1),
         done=groups.read_set(fields[8]),
         marks=groups.read_marks(fields[9]),
         bundles=groups.read_bundles(fields[10]),
@@ -99,15 +101,15 @@ def read_answer(data: bytes) -> Answer:
     """Decode an answer."""
     fields = values.unpack_array(data, 8)
     idle = read_array(fields[8], 1) if fields[8:] else ()
-    awaited = read_array(fields[9], keepers.MAX_AWAITED_GROUPS) if fields[9:] else ()
+    awaited = read_array(fields[9], job_stores.MAX_AWAITED_GROUPS) if fields[9:] else ()
     return Answer(
         counter=read_integer(fields[0], 1, MAX_SEQ),
         room=read_integer(fields[1], 0, MAX_SEQ),
         is_leaving=read_flag(fields[2]),
         took_bundles=read_flag(fields[3]),
         awaits_confirmation=read_flag(fields[4]),
-        progress=tuple(map(_read_progress, read_rows(fields[5], keepers.MAX_QUESTIONS, 7))),
-        announced=groups.read_marks(read_array(fields[6], keepers.MAX_ANNOUNCED)),
+        progress=tuple(map(_read_progress, read_rows(fields[5], job_stores.MAX_QUESTIONS, 7))),
+        announced=groups.read_marks(read_array(fields[6], job_stores.MAX_ANNOUNCED)),
         shape=next(map(read_shape, read_rows(fields[7], 1, 3)), None),
         idle_s=read_integer(idle[0], 0, MAX_SEQ) if idle else None,
         waits_for=tuple(values.read_text(each, MAX_HANDLER_NAME_BYTES) for each in awaited),
@@ -135,7 +137,7 @@ def read_inquiry(data: bytes) -> Inquiry:
         handler=values.read_text(fields[0], MAX_HANDLER_NAME_BYTES),
         identity=groups.read_node_id(fields[1]),
         replicas=read_patterns(fields[2]),
-        questions=tuple(map(_read_question, read_rows(fields[3], keepers.MAX_QUESTIONS, 4))),
+        questions=tuple(map(_read_question, read_rows(fields[3], job_stores.MAX_QUESTIONS, 4))),
     )
 
 
@@ -147,7 +149,7 @@ def pack_claim(claim: Iterable[Progress]) -> bytes:
 def read_claim(data: bytes) -> tuple[Progress, ...]:
     """Decode the reply to an inquiry."""
     fields = values.unpack_array(data, 1)
-    return tuple(map(_read_progress, read_rows(fields[0], keepers.MAX_QUESTIONS, 7)))
+    return tuple(map(_read_progress, read_rows(fields[0], job_stores.MAX_QUESTIONS, 7)))
 
 
 def pack_ledger(saved: SavedLedger, sets: Sequence[Mapping[Process, Intervals]] = ()) -> bytes:
@@ -251,14 +253,14 @@ def _pack_progress(progress: Progress) -> tuple[object, ...]:
 
 def _read_progress(row: tuple[Any, ...]) -> Progress:
     stream, first, last = _read_question(row)
-    sets = [read_ranges(each, 2 * keepers.MAX_RANGES) for each in row[4:9]]
+    sets = [read_ranges(each, 2 * job_stores.MAX_RANGES) for each in row[4:9]]
     if any(ranges and (ranges[0][0] < first or ranges[-1][1] > last) for ranges in sets):
         raise WireError("an answer exceeds its range")
     progress = Progress(stream, first, last, *sets)
     if row[9:]:
         retries = tuple(
             (read_integer(seq, first, last), read_integer(due_ms, 1, values.MAX_MILLISECONDS))
-            for seq, due_ms, *_ in read_rows(row[9], keepers.MAX_RETRIES, 2)
+            for seq, due_ms, *_ in read_rows(row[9], job_stores.MAX_RETRIES, 2)
         )
         progress = progress._replace(retries=retries)
     if failed := progress.dropped + progress.dead_lettered:
@@ -327,20 +329,20 @@ def pack_topics(topics: Iterable[str]) -> list[tuple[str, bool]]:
 def read_topics(value: object) -> tuple[str, ...]:
     """Reverse `pack_topics`."""
     topics = []
-    for text, is_literal, *_ in read_rows(value, keepers.MAX_SHAPE_PATTERNS, 2):
-        topic = values.read_text(text, keepers.MAX_SHAPE_BYTES)
+    for text, is_literal, *_ in read_rows(value, job_stores.MAX_SHAPE_PATTERNS, 2):
+        topic = values.read_text(text, job_stores.MAX_SHAPE_BYTES)
         topics.append(Topic(topic) if read_flag(is_literal) else topic)
     return tuple(topics)
 
 
 def read_patterns(value: object) -> tuple[str, ...]:
     """Read identity patterns."""
-    items = read_array(value, keepers.MAX_SHAPE_PATTERNS)
-    patterns = tuple(values.read_text(each, keepers.MAX_SHAPE_BYTES) for each in items)
+    items = read_array(value, job_stores.MAX_SHAPE_PATTERNS)
+    patterns = tuple(values.read_text(each, job_stores.MAX_SHAPE_BYTES) for each in items)
     _check_size(patterns)
     return patterns
 
 
 def _check_size(patterns: Iterable[str]) -> None:
-    if len("".join(patterns).encode()) > keepers.MAX_SHAPE_BYTES:
+    if len("".join(patterns).encode()) > job_stores.MAX_SHAPE_BYTES:
         raise WireError("a group's patterns are too long")
