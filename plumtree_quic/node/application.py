@@ -50,33 +50,33 @@ class ApplicationStatus:
 
     def kept_groups(self) -> list[KeptGroupStats]:
         """Return the state of the durable groups for which the node keeps messages."""
-        job_store = self._runtime.running().queues.discovery.job_store
+        job_store = self._runtime.running().queues.job_store
         return [] if job_store is None else job_store.group_stats()
 
     def kept_jobs(self) -> dict[str, dict[str, object]]:
         """Return the IDs of the jobs that `kept_groups` counts, by group."""
-        if (job_store := self._runtime.running().queues.discovery.job_store) is None:
+        if (job_store := self._runtime.running().queues.job_store) is None:
             return {}
         return {each.name: job_store.jobs.job_ids(each) for each in self.kept_groups()}
 
     def last_kept_groups(self) -> list[KeptGroupStats]:
         """Like `kept_groups`, but thread-safe, and up to a second old."""
-        job_store = self._runtime.running().queues.discovery.job_store
+        job_store = self._runtime.running().queues.job_store
         return [] if job_store is None else job_store.health.last_stats
 
     def retired_groups(self) -> list[str]:
         """Return the groups that `forget_group` has ended in the whole cluster. Thread-safe."""
-        job_store = self._runtime.running().queues.discovery.job_store
+        job_store = self._runtime.running().queues.job_store
         return [] if job_store is None else job_store.health.retired_names()
 
     def confirmations(self) -> list[ConfirmationStats]:
         """Return the `kept_by` calls of the node and its clients, by group. Thread-safe."""
-        monitor = self._runtime.running().queues.discovery.confirmation_monitor
+        monitor = self._runtime.running().queues.confirmation_monitor
         return [] if monitor is None else monitor.stats(time.monotonic())
 
     def outboxes(self) -> dict[str, str]:
         """See `Siblings.outboxes`. Thread-safe, and a few seconds old."""
-        adoption = self._runtime.running().queues.discovery.adoption
+        adoption = self._runtime.running().queues.adoption
         return {} if adoption is None else adoption.outboxes
 
     def maps(self) -> list[MapStats]:

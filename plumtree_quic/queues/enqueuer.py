@@ -82,7 +82,7 @@ class Enqueuer:
 
     _state: NodeState
     _broadcaster: Broadcaster
-    _groups: QueueService
+    _service: QueueService
     _wait_for_members: Callable[[], Awaitable[None]]
     _uptime_s: Callable[[], float]
     _certificate_s: Callable[[], float]
@@ -122,7 +122,7 @@ class Enqueuer:
             headers = self._check_job(job)
             await self._admit(job, queue, deadline)
             if route.keepers is None:
-                self._groups.declare_queue(route, may_declare=may_declare)
+                self._service.declare_queue(route, may_declare=may_declare)
             receipt = await self._broadcaster.broadcast(
                 (job.payload,), route.topic, _time_left(deadline), trace, headers, on_sent
             )
@@ -201,7 +201,7 @@ class Enqueuer:
         if job.due_ms and census.old_worker:
             reason = "runs an older release, which would start a delayed job at once; upgrade it"
             raise not_sent(route, f"worker {census.old_worker} {reason}")
-        if job.due_ms and self._groups.refuses_delays(route):
+        if job.due_ms and self._service.refuses_delays(route):
             raise not_sent(
                 route,
                 "too many of its jobs are waiting for a later time; raise group_max_messages and "
@@ -254,7 +254,7 @@ class Enqueuer:
         if store is not None and store.durable and isinstance(store, OutboxStore):
             return
         while self._census(route, queue).has_worker:
-            reason = await self._groups.discovery.acceptance().wait(
+            reason = await self._service.acceptance().wait(
                 name=route.group,
                 replicas=(route.workers,),
                 topic=route.topic,

@@ -184,8 +184,8 @@ async def test_commands_on_one_keeper(pki, tmp_path, command):
         for web in webs:
             await confirm(web, 2)
         await until(lambda: inside.kept_group_stats(first)[0].failed == 4)
-        discovery = runtime_of(first).running().queues.discovery
-        await until(lambda: discovery.job_store.directory.declared["g"].peers.known)
+        queues = runtime_of(first).running().queues
+        await until(lambda: queues.job_store.directory.declared["g"].peers.known)
         for node in (*webs, second):
             await node.shutdown()
 

@@ -493,13 +493,13 @@ async def test_changed_topics_are_found_in_the_store_of_a_running_keeper():
     command = (sys.executable, "-m", "plumtree_quic", "config", "check", "--instance", "1")
     async with keeper_of("old", "/node/web") as node:
         await node.broadcast(b"job", "old")
-        await node._runtime.queues.discovery.job_store.save_now()
+        await node._runtime.queues.job_store.save_now()
         result = await asyncio.to_thread(
             subprocess.run, [*command, *keeper_flags()], capture_output=True, text=True
         )
         assert "is stored with the topics old" in result.stdout
         await node.broadcast(b"job", "old")
-        await node._runtime.queues.discovery.job_store.save_now()
+        await node._runtime.queues.job_store.save_now()
 
 
 def test_unreadable_store_leaves_the_topics_unchecked(capsys):

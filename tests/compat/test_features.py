@@ -307,7 +307,7 @@ async def test_publisher_learns_of_a_stopped_group_through_a_released_seed(mixed
     bystander = await mixed.run(mixed.node("reader", seed))
     async with add_replica(mixed.node("replica-a", seed), [], durable=True) as replica:
         await replica.ready(WAIT_S)
-        await until(lambda: bystander._runtime.queues.discovery._notices)
+        await until(lambda: bystander._runtime.queues.notices)
     with pytest.raises(NotCovered, match="1 of group 'billing'"):  # noqa: PT012
         async with mixed.node("web", seed) as web:
             await web.ready(WAIT_S)

@@ -38,7 +38,7 @@ async def begin_outage(shop, **options):
 
 
 def held_by(node):
-    return node._runtime.queues.discovery._notices._table.current()
+    return node._runtime.queues.notices._table.current()
 
 
 def sign(node, handler, subject, *, signer=None):
@@ -306,7 +306,7 @@ async def test_cluster_without_durable_groups_sends_no_notices(sent):
         await begin_outage(shop)
         web = await shop.open()
         await shop.publish(2, interval_s=1)
-        assert (sent, web._runtime.queues.discovery._notices) == ([], None)
+        assert (sent, web._runtime.queues.notices) == ([], None)
 
 
 @virtual
@@ -337,7 +337,7 @@ async def test_notice_reaches_a_peer_that_is_no_neighbor_of_its_informant(monkey
             monkeypatch.setattr(inside.core(node).overlay, "wants", lambda _: False)
         web = await Shop(net).open()
         await asyncio.sleep(notices.LASTING_LINK_S / 2)
-        assert web._runtime.queues.discovery._notices is None
+        assert web._runtime.queues.notices is None
         await asyncio.sleep(notices.LASTING_LINK_S)
         assert held_by(web) == held_by(net[0])
 
@@ -350,7 +350,7 @@ async def test_notice_follows_a_renewed_certificate_and_a_revoked_one_is_ignored
     async with site.node("seed") as seed:
         worker = Worker(site.node("billing", seeds=[seed.address]), durable=True)
         async with worker.node:
-            await until(lambda: seed._runtime.queues.discovery._notices and held_by(seed))
+            await until(lambda: seed._runtime.queues.notices and held_by(seed))
             (old,) = held_by(seed)
             old_certificate = (tmp_path / "billing.crt").read_bytes()
             site.ca.renew("billing")
@@ -424,7 +424,7 @@ async def test_replayed_version_yields_to_the_newer_one():
         (old,) = held_by(net[0])
         await begin_outage(shop, topic=["orders", "refunds"])
         (new,) = held_by(net[0])
-        net[0]._runtime.queues.discovery._notices._table._entries.clear()
+        net[0]._runtime.queues.notices._table._entries.clear()
         web = await shop.open()
         await tell(net[0], web, old)
         await shop.publish(2, interval_s=1)

@@ -21,7 +21,7 @@ def small_config(outbox_jobs=OUTBOX_JOBS, outbox_bytes=16 << 20, **settings):
 
 
 def keeper_of(node):
-    return node._runtime.queues.discovery.job_store
+    return node._runtime.queues.job_store
 
 
 def outbox_jobs(node):

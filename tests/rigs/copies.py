@@ -105,7 +105,7 @@ class Vault(Shop):
 
 def record_of(node):
     """Return a keeper's `DeclaredGroup`."""
-    return node._runtime.queues.discovery.job_store.directory.declared["g"]
+    return node._runtime.queues.job_store.directory.declared["g"]
 
 
 def epoch_of(node):

@@ -40,7 +40,7 @@ class Publishers(Site):
         async with self.web(state_dir=running) as web:
             await publish(web, count)
             await until(lambda: web.stats()["outbox_messages"] == count)
-            await web._runtime.queues.discovery.job_store.save_now()
+            await web._runtime.queues.job_store.save_now()
             shutil.copytree(running, self.state)
         assert (self.state / "messages.db-wal").stat().st_size
 

@@ -35,8 +35,7 @@ from plumtree_quic.store.factory import close_store, make_store, open_store
 
 if TYPE_CHECKING:
     from plumtree_quic.queues.adoption.transfer import Transfer
-    from plumtree_quic.queues.discovery import Discovery
-    from plumtree_quic.queues.job_store.job_store import JobStore
+    from plumtree_quic.queues.service import QueueService
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -77,8 +76,7 @@ class Adoption:
     _state: NodeState
     _siblings: Siblings
     _config: StorageConfig
-    _discovery: Discovery
-    _start_job_store: Callable[[], JobStore]
+    _queues: QueueService
     issues: tuple[HealthIssue, ...] = ()
     outboxes: dict[str, str] = attrs.field(factory=dict)
     _orphans: dict[Path, _Orphan] = attrs.field(factory=dict)
@@ -92,7 +90,7 @@ class Adoption:
 
     async def close(self, deadline: float) -> None:
         """Wait for the sibling's files to be closed, and delete the marker of an empty outbox."""
-        job_store = self._discovery.job_store
+        job_store = self._queues.job_store
         outbox = job_store and job_store.indexer.outbox
         try:
             if not (outbox and outbox.streams()):
@@ -213,7 +211,7 @@ class Adoption:
         sibling = await in_thread(partial(SiblingOutbox, store, recovered.ledgers), "adoption")
         if self._should_stop(claim):
             return None
-        job_store = self._discovery.job_store
+        job_store = self._queues.job_store
         for directory in (sibling.directory, *([job_store.directory] if job_store else [])):
             if any(each.has_publishers for each in directory.declared.values()):
                 raise StoreError("a keeper that declares publishers cannot share its directory")
@@ -225,9 +223,9 @@ class Adoption:
         if sibling.rows:
             disk = await in_thread(partial(shutil.disk_usage, claim.directory), "adoption")
             transfer = Transfer(
-                job_store=self._start_job_store(),
+                job_store=self._queues.start_job_store(),
                 sibling=sibling,
-                declare=self._discovery.declare,
+                declare=self._queues.apply,
                 when_durable=self._state.driver().streams.when_durable,
                 should_stop=partial(self._should_stop, claim),
                 # The sibling's file does not shrink, and a full disk would stop all instances.
@@ -252,7 +250,7 @@ class Adoption:
 
     def _report_lost(self, directory: Path, count: int) -> None:
         if count:
-            self._start_job_store().directory.lost["expired"] += count
+            self._queues.start_job_store().directory.lost["expired"] += count
             logger.error(
                 "the outbox in %s has lost %d messages to corruption; check the disk",
                 directory,

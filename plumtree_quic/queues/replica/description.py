@@ -8,7 +8,7 @@ from plumtree_quic.api.work import WorkOptions
 from plumtree_quic.messages.job_stores import ANCIENT, Age, Shape
 
 if TYPE_CHECKING:
-    from plumtree_quic.queues.discovery import Discovery
+    from plumtree_quic.queues.service import QueueService
 
 
 @attrs.define(eq=False, repr=False)
@@ -18,7 +18,7 @@ class Description:
     A default group's replica takes the group for new, until a notice says that it has run before.
     """
 
-    _discovery: "Discovery"
+    _queues: "QueueService"
     _handler: str
     shape: Shape
     _own_age: Age | None
@@ -27,7 +27,7 @@ class Description:
     @classmethod
     def of(
         cls,
-        discovery: "Discovery",
+        queues: "QueueService",
         handler: str,
         topics: tuple[str, ...],
         work: WorkOptions,
@@ -38,7 +38,7 @@ class Description:
         shape = Shape(topics, work.replicas, is_named=False, keepers=work.keepers, age=age)
         if not shape.is_within_limits:
             shape = attrs.evolve(shape, keepers=())
-        description = cls(discovery, handler, shape, age)
+        description = cls(queues, handler, shape, age)
         description.update(is_declared=False, has_joined=False)
         return description
 
@@ -59,10 +59,10 @@ class Description:
     def update(self, *, is_declared: bool, has_joined: bool) -> None:
         """Announce any change. A default group first joins, so that earlier notices can arrive."""
         if self.is_default:
-            age = self._discovery.earliest_age(self._handler, self.shape)
+            age = self._queues.earliest_age(self._handler, self.shape)
             age = ANCIENT if is_declared else age
             if age != self.shape.age:
                 self.shape = attrs.evolve(self.shape, age=age)
         if self.shape is not self._announced and (has_joined or not self.is_default):
             self._announced = self.shape
-            self._discovery.add_group(self._handler, self.shape)
+            self._queues.describe_group(self._handler, self.shape)

@@ -67,7 +67,7 @@ from plumtree_quic.wire.groups import pack_report, read_report
 
 if TYPE_CHECKING:
     from plumtree_quic.api.spans import SpanFactory
-    from plumtree_quic.queues.discovery import Discovery
+    from plumtree_quic.queues.service import QueueService
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -163,7 +163,7 @@ class Group(NodeSubscriber):
         requests: Requests,
         isolation: Isolation,
         is_node_ready: Callable[[], bool],
-        discovery: "Discovery",
+        queues: "QueueService",
     ) -> None:
         """Connect the group to a running node."""
         driver = state.driver()
@@ -174,7 +174,7 @@ class Group(NodeSubscriber):
         self._members = GroupMembers(driver, self.name, self.handler, replicas, is_durable)
         self._state = state
         self._requests = requests
-        self._discovery = discovery
+        self._queues = queues
         self._subscriptions = delivery.subscriptions
         self._loop = asyncio.get_running_loop()
         self._attached_at = time.monotonic()
@@ -231,7 +231,7 @@ class Group(NodeSubscriber):
         if is_durable:
             self.retrier.is_kept = self._is_listed_if_failed
             self._description = Description.of(
-                discovery, self.keep_handler, tuple(self._patterns), self.work, wall_ms()
+                queues, self.keep_handler, tuple(self._patterns), self.work, wall_ms()
             )
             self._deferred = DeferredJobs(self.replica, self._members, self._is_kept)
             self._offers = Offers(
@@ -245,7 +245,7 @@ class Group(NodeSubscriber):
                 parcels=self._parcels,
                 wake=self._wake,
                 keep_order=self._keep_order,
-                waits_for=partial(discovery.waits_for, self.name),
+                waits_for=partial(queues.waits_for, self.name),
             )
             self._turns = Turns(
                 name=self.name,
@@ -544,7 +544,7 @@ class Group(NodeSubscriber):
             entry = self.pool.tasks[task]
             entry.is_dead_lettered = True
             with contextlib.suppress(NodeClosed):
-                is_taken = await self._discovery.is_letter_taken(self.name, receipt)
+                is_taken = await self._queues.is_letter_taken(self.name, receipt)
                 entry.is_dead_lettered = not is_taken
 
     async def pause(self, seconds: float) -> Pause:

@@ -65,7 +65,7 @@ async def test_node_without_an_instance_name_notices_a_returning_sibling(site, m
         await publish(second)
     async with site.web() as web:
         await until(lambda: "empty" in outboxes(web).values())
-        await until(lambda: not web._runtime.queues.discovery.adoption._orphans)
+        await until(lambda: not web._runtime.queues.adoption._orphans)
         async with site.web("auto", state_dir=site.state / "worker-2"):
             await until(lambda: "empty" not in outboxes(web).values())
 

@@ -55,7 +55,7 @@ def execute(site, statement):
 
 
 def kept(web):
-    return web._runtime.queues.discovery.job_store.health.group_stats()[0]
+    return web._runtime.queues.job_store.health.group_stats()[0]
 
 
 @pytest.mark.parametrize("instance", [None, "auto"])
@@ -122,8 +122,8 @@ async def test_jobs_of_an_undeclared_group_are_reported(site, caplog, has_outbox
     async with site.worker(bill) as worker, site.web(declares=False) as web:
         await web.join([worker.address])
         await publish(web)
-        discovery = web._runtime.queues.discovery
-        await until(lambda: discovery.job_store and discovery.job_store.directory.groups)
+        queues = web._runtime.queues
+        await until(lambda: queues.job_store and queues.job_store.directory.groups)
         await until(lambda: kept(web).pending == JOBS)
         await web.shutdown()
         may_finish.set()

@@ -1018,7 +1018,7 @@ async def test_other_named_keeper_cannot_close_a_job_through_a_claim():
         everything = ((1, 3),)
         claim = pack_claim([Progress(stream_of(vault.web), 1, 3, (), everything)])
         inside.handlers(archive).add_unadvertised(INQUIRY_HANDLER, Builtin(bool, lambda *_: claim))
-        keeper = vault.keepers["a"]._runtime.queues.discovery.job_store
+        keeper = vault.keepers["a"]._runtime.queues.job_store
         await keeper._inquiries._ask(keeper.directory.groups[0], archive.id)
         assert vault.counts("pending") == [3]
 
@@ -1032,7 +1032,7 @@ async def test_publisher_does_not_report_a_failed_job_as_handled():
         await asyncio.sleep(3)
         await vault.web.broadcast_many([b"0", b"1"], "orders")
         await asyncio.sleep(3)
-        (group,) = vault.web._runtime.queues.discovery.job_store.directory.groups
+        (group,) = vault.web._runtime.queues.job_store.directory.groups
         stream = stream_of(vault.web)
         index = {(stream, "orders"): Intervals.of([(1, 2)])}
         assert group.finished_in(stream, 1, index, is_own=True) == [(2, 2)]

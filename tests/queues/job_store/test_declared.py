@@ -636,7 +636,7 @@ async def test_retry_that_has_failed_in_another_group_does_not_run_there(monkeyp
         broken.clear()
         await web.retry_failed("g")
         await asyncio.sleep(3)
-        declared = web._runtime.queues.discovery.job_store.directory.declared["shipping"]
+        declared = web._runtime.queues.job_store.directory.declared["shipping"]
         declared.finish(stream_of(web), [(2, 2)], [(2, 2)])  # as when its certificate expires
         await shipping.add(1, "shipping")
         assert await web.retry_failed("shipping") == 1
@@ -747,7 +747,7 @@ async def test_old_declared_job_does_not_let_other_ledgers_grow():
             await web.broadcast(b"", "other")
             await asyncio.sleep(0.5 * (number % 20 == 0))
         await asyncio.sleep(60)
-        (group,) = web._runtime.queues.discovery.job_store.directory.named("mail")
+        (group,) = web._runtime.queues.job_store.directory.named("mail")
         assert len(group.ledger.done[stream_of(web)]) < 800
 
 

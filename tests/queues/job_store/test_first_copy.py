@@ -111,7 +111,7 @@ async def test_keeper_goes_on_waiting_while_its_only_source_restarts():
 async def test_keeper_waits_for_a_live_one_that_does_not_answer():
     async with cluster(0) as net:
         vault = await with_jobs(net)
-        vault.keepers["c"]._runtime.queues.discovery.job_store.copies.close()
+        vault.keepers["c"]._runtime.queues.job_store.copies.close()
         keeper = await vault.keeper("a", Disk())
         await asyncio.sleep(100)
         assert keeper.readiness() == ("group 'g' has yet to be compared with keeper#c",)

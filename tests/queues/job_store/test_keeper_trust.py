@@ -185,7 +185,7 @@ async def test_keeper_that_never_confirms_announcements_is_soon_ignored():
         shop, evil = Shop(net, call_s=0), net[0]
         await shop.open()
         (worker,) = await shop.add(1)
-        evil._runtime.queues.discovery._start_job_store().close()
+        evil._runtime.queues.start_job_store().close()
         mark = Mark(stream_of(evil), (b"x" * 16, 1), Suspicion.SUSPECT)
 
         async def stall():
@@ -292,7 +292,7 @@ async def test_identity_is_not_believed_once_the_replicas_that_admitted_it_are_g
         await asyncio.sleep(3)
         await shop.stop(lenient)
         await asyncio.sleep(3)
-        groups = web._runtime.queues.discovery.job_store.directory.groups
+        groups = web._runtime.queues.job_store.directory.groups
         assert [len(each.replicas) for each in groups] == [1, 1]
 
 

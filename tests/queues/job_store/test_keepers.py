@@ -60,7 +60,7 @@ async def test_idle_group_causes_no_calls(monkeypatch):
         await shop.add()
         await shop.publish(5)
         await asyncio.sleep(5)
-        monkeypatch.setattr(web._runtime.queues.discovery.job_store, "_requests", None)
+        monkeypatch.setattr(web._runtime.queues.job_store, "_requests", None)
         await web.broadcast(b"", "other")
         await asyncio.sleep(100)
         assert web.health().reasons == ()

@@ -30,7 +30,7 @@ def disk():
 
 
 def keeper_of(node):
-    return node._runtime.queues.discovery.job_store
+    return node._runtime.queues.job_store
 
 
 async def begin_outage(

@@ -83,7 +83,7 @@ class Queue:
 
     async def retry(self, node, group="billing"):
         """Retry both jobs. If they are pending, fail them first, as refusals would in minutes."""
-        record = node._runtime.queues.discovery.job_store.directory.declared.get(group)
+        record = node._runtime.queues.job_store.directory.declared.get(group)
         for stream, seqs in record.pending.clone().items() if record else ():
             record.finish(stream, seqs.ranges(), seqs.ranges())
         assert await node.retry_failed(group) == 2

@@ -258,7 +258,7 @@ async def test_publisher_hears_that_too_many_jobs_sleep_and_forgets_it():
             if count:
                 await delay(shop, 60, count)
             await asyncio.sleep(seconds)
-            (group,) = web._runtime.queues.discovery.job_store.directory.groups
+            (group,) = web._runtime.queues.job_store.directory.groups
             refusals.append(group.refuses_delays(time.monotonic()))
         assert refusals == [False, True, False]
 

@@ -90,7 +90,7 @@ async def test_new_replica_gets_a_large_message_that_completes_after_it_is_ready
         web = await shop.open()
         (old,) = await shop.add(1)
         await shop.publish(1, interval_s=1)
-        web._runtime.queues.discovery.job_store.close()  # or it would deliver the message itself
+        web._runtime.queues.job_store.close()  # or it would deliver the message itself
         restore_chunks = drop_later_chunks(old.node)
         await shop.publish(1, padding=200_000, interval_s=0.5)
         await asyncio.wait_for(shop.add(1), 15)

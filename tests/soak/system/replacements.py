@@ -39,7 +39,7 @@ class Replacements:
 
     def _watch_record(self, process, node):
         if process.name in KEEPERS:
-            keeper = node._runtime.running().queues.discovery.job_store
+            keeper = node._runtime.running().queues.job_store
             self._deployment.stores[process.name].records += (keeper.directory.declared[GROUP],)
 
     async def inject(self):
