@@ -8,7 +8,7 @@ A canceled job can still run if another node holds it and has not heard of the c
 
 - That node offers it to a new replica, and those that know are down or answer about a second late.
 - Every replica was replaced meanwhile, because a greeting has only MAX_RANGES finished ranges.
-- The replicas' budget (RANGES_BURST in groups/answers.py) is used up.
+- The replicas' budget (RANGES_BURST in replica/answers.py) is used up.
 """
 
 from itertools import islice
