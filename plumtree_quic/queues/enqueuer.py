@@ -1,4 +1,10 @@
-"""The node's side of `Queue.enqueue`: checks a job, sends it, and waits for its confirmation."""
+"""The node's side of `Queue.enqueue`: checks a job, sends it, and waits for its confirmation.
+
+The caller cannot know whether a job that was sent but not confirmed will run. To leave few jobs in
+doubt, this raises NotSent while it sees fewer keepers than `copies`, and for PAUSE_S after they
+have refused a job. It first waits for missing keepers if the node has only just started, or if
+they are merely suspected of having failed.
+"""
 
 import asyncio
 import logging

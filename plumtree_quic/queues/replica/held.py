@@ -2,6 +2,10 @@
 
 A keeper's store can supply old jobs by gossip before the keeper's first call arrives. No keeper may
 have the others, so they are only delayed, never skipped. history.py decides which jobs are old.
+
+Later jobs with the same key wait for the held ones. If their publisher returns, its first new jobs
+can be held too. The hold ends RESULTS_DELAY_S after a keeper's greeting, or after MAX_HOLD_S. It
+ends early if the backlog would be half full with these jobs, or if the replica is leaving.
 """
 
 import logging

@@ -1,4 +1,9 @@
-"""Tells whether waiting for a durable group would make room in its publisher's outbox."""
+"""Tells whether waiting for a durable group would make room in its publisher's outbox.
+
+It would if the group is working: it has a replica on another node, and in the last PROGRESS_S has
+handled a job in the older half of this publisher's, or a job ahead of those. Newer jobs do not
+count, because they can overtake a key that hangs. Any other group is hung, and loses its jobs.
+"""
 
 from math import inf
 

@@ -3,6 +3,9 @@
 A broken replica is quick, and would attract the backlog. Every kind of failure counts, because an
 outdated schema looks like a run of invalid payloads. A replica that has recovered may have no
 message of its own left to show that, so it borrows a single one now and then, as a probe.
+
+Probation begins once calls have failed on MAX_FAILURES different messages in a row. The replica can
+fill all of its slots before that. A function that swallows its errors is never noticed.
 """
 
 from math import inf
