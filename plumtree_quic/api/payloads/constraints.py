@@ -1,4 +1,16 @@
-"""Detects which library's constraints a type uses, without importing pydantic or msgspec."""
+"""Detects which library's constraints a type uses, without importing pydantic or msgspec.
+
+A type whose constraints cannot be enforced is rejected when it is registered. The cases are:
+
+- pydantic's constraints or dataclasses inside an attrs class or a Struct
+- a constrained pydantic `Field` as a default in an attrs class or a Struct
+- such a default in a NamedTuple, unless the type contains a pydantic model
+- in a type that contains a pydantic model, a constraint or model that a dataclass inherits as a
+  type argument, as in `class Event(Envelope[Order])`
+- `msgspec.Meta` in a pydantic model
+- `exclude`, pydantic's serializers, or the validators of pydantic 1 in a standard dataclass
+- the constraints and `exclude` of `pydantic.v1.Field`
+"""
 
 import dataclasses
 from typing import Any
