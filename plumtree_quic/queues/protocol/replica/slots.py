@@ -2,7 +2,8 @@
 
 With `max_retrying`, a message rests between its attempts, which frees its slot. Each resting
 message beyond that limit keeps a slot from new messages, but not from due retries, which could
-otherwise starve.
+otherwise starve. A replica lends nothing until its slots are full, so resting also lets a broken
+one keep more of its own messages.
 """
 
 from math import inf
