@@ -1,1 +1,1 @@
-"""Shared maps: last-writer-wins maps, of which each member that opens one holds a copy."""
+"""The rules of shared maps, without I/O: how copies merge entries, and when they compare them."""
