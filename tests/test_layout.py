@@ -71,14 +71,32 @@ def test_architecture_page_lists_every_package_and_only_existing_files():
     assert sorted(name for name in missing if not (ROOT / name).exists()) == []
 
 
-def test_map_of_the_keepers_invariants_names_existing_functions():
-    text = (PACKAGE / "queues/job_store/__init__.py").read_text()
-    rows = re.findall(r"^  \w.* (proto/)?(\w+\.py) +(\w+)$", text, re.MULTILINE)
-    assert len(rows) == len(re.findall(r"^  \w", text, re.MULTILINE)) > 0
-    for is_proto, file, function in rows:
-        folder = "protocol/job_store" if is_proto else "job_store"
-        path = PACKAGE / "queues" / ("publisher" if file == "confirmations.py" else folder) / file
+@pytest.mark.parametrize("name", ["maps", "pubsub", "queues", "queues/job_store", "rpc", "runtime"])
+def test_map_of_a_package_names_the_function_that_enforces_each_invariant(name):
+    text = (PACKAGE / name / "__init__.py").read_text()
+    table = text.partition(" Enforced by\n")[2].partition("\n\n")[0]
+    rows = [re.split(" {2,}", line.strip()) for line in table.splitlines() if line.startswith(" ")]
+    assert rows
+    for _, file, function in rows:
+        if name == "queues/job_store":
+            file = file.replace("protocol/", "queues/protocol/job_store/")
+            file = file.replace("publisher/", "queues/publisher/")
+        path = PACKAGE / name / file if (PACKAGE / name / file).exists() else PACKAGE / file
         assert f"def {function}(" in path.read_text(), (file, function)
+
+
+def test_files_that_the_source_refers_to_exist(repository_files):
+    """A reference may omit any of a file's directories."""
+    directories = {}
+    for path in repository_files:
+        directories.setdefault(path.name, []).append(set(path.relative_to(ROOT).parts))
+    missing = [
+        f"{path.relative_to(ROOT)}: {name}"
+        for path in PACKAGE.rglob("*.py")
+        for name in re.findall(r"(?<![\w/.])[\w/]+\.py\b", path.read_text())
+        if not any(set(Path(name).parts) <= each for each in directories.get(Path(name).name, ()))
+    ]
+    assert missing == []
 
 
 def test_api_package_does_not_import_its_users_even_for_annotations():
