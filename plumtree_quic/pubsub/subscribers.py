@@ -181,7 +181,8 @@ class Subscribers:
             watch_gaps = partial(when_allowed, subscriber.watch_gaps)
             subscriber.tasks.append(SupervisedTask(task_name, watch_gaps, context))
 
-    # --- shutdown (see shutdown.py for the sequence) ----------------------------------------------
+    # --- shutdown (see node/shutdown.py for the sequence)
+    # ----------------------------------------------
 
     def prepare_shutdown(self) -> None:
         """From now on, restart tasks without delay if the stopping event loop cancels them."""

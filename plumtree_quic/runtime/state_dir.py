@@ -109,7 +109,8 @@ class StateDir:
         If `configured_port` is 0, the process claims the first unlocked directory: the top level,
         then worker-2, worker-3 and so on. These names cannot collide with a port number.
 
-        If a sibling is adopting the directory's work (see siblings.py), this waits for it to stop.
+        If a sibling is adopting the directory's work (see queues/adoption/siblings.py), this waits
+        for it to stop.
 
         Raises:
             ConfigError: the directory is unusable.
