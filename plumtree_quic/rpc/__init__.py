@@ -19,7 +19,7 @@ Requests go to a member that can serve them
   A queued request moves to a member with a free slot        rerouting.py      _watch
   Retries at full queues share one backoff                   retry_gate.py     wait
 An overloaded handler still answers in time
-  It runs at most `concurrency` calls at once                jobs.py           has_slot_for
+  It runs at most `concurrency` calls at once                handler_state.py  has_slot_for
   A full queue rejects a request (`HandlerBusy`)             handlers.py       _make_room
   Callers take turns in the queue                            caller_queue.py   end_turn
   Requests with ample time start before those at risk        scheduler.py      _by_priority
@@ -50,6 +50,6 @@ The other files:
 - direct.py has the messages and requests that go to the `Delegate` instead of a named handler.
 - request_stats.py measures outgoing requests, for the metrics.
 
-jobs.py holds the state of handlers and their requests, and has nothing to do with work queues.
+handler_state.py holds the handlers and their requests.
 builtins.py serves the requests that queues/ and maps/ send to their peers.
 """

@@ -46,7 +46,7 @@ from plumtree_quic.messages.direct import CallPayload, Direct, DirectKind, Rejec
 from plumtree_quic.observe.callback_health import CallbackMonitor, HealthIssue
 from plumtree_quic.observe.calls import CallStats
 from plumtree_quic.rpc.builtins import Builtin, Builtins
-from plumtree_quic.rpc.jobs import Handler, IncomingRequest
+from plumtree_quic.rpc.handler_state import Handler, IncomingRequest
 from plumtree_quic.rpc.scheduler import Scheduler
 from plumtree_quic.runtime.callbacks import check_reply, encode_failure
 

@@ -14,7 +14,7 @@ import attrs
 from plumtree_quic import wire
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.direct import Direct, DirectKind, RejectReason
-from plumtree_quic.rpc.jobs import Handler, IncomingRequest
+from plumtree_quic.rpc.handler_state import Handler, IncomingRequest
 from plumtree_quic.rpc.shedding import UPLOAD_SHARE, longest_wait_s
 
 if TYPE_CHECKING:
