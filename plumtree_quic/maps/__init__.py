@@ -35,11 +35,14 @@ Only writers change a map, and only readers see it
   A local write needs the permission to publish             copy.py                _check_writable
   A broadcast change counts only if a writer sent it        copy.py                update_map
   A fetched entry is checked like a broadcast               checks.py              screen
-  A private entry is released only to its audience          checks.py              withheld_from
-  A writer's audiences follow its policy                    protocol/audiences.py  apply
+  A private entry is released only to its readers           checks.py              withheld_from
+  An entry's readers follow its writer's policy             protocol/audiences.py  apply
 A typed map returns valid values
   A local write of an invalid value is rejected             types.py               check
   Another node's invalid value leaves the last valid one    types.py               update
+
+If an entry is dated far in the future, as after a clock error, `is_newer` lets an earlier version
+replace it.
 
 A deletion is decided in protocol/state.py. `merge` applies it unless the copy has a later entry,
 and at equal versions a tombstone beats a value (`MapEntry` in messages/maps.py). The tombstone then

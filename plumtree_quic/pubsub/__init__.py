@@ -25,7 +25,7 @@ A slow subscriber slows its publishers
   This node's broadcasts wait for it, if `own=True`   backpressure.py              wait_for_room
   Nobody waits for a subscriber that is hung          backlog.py                   is_paced
   A buffer that still overflows obeys `when_full`     api/buffer.py                add
-A graceful restart keeps each backlog
+A graceful restart keeps each subscriber's backlog (its unprocessed messages)
   It is saved in the store, if there is one           handover.py                  save
   Without a store on disk, the peers remember it      handover.py                  send
   Only the same subscriber inherits it                readers.py                   is_heir
@@ -43,7 +43,7 @@ Private messages stay private
   A node decrypts only the topics that it may read    encryption.py                _visible
   A dead letter or replay needs a private topic       provenance.py                _check
 
-Where a late or out-of-order message is held back depends on the subscription:
+If a message is late or incomplete, where delivery is held back depends on the subscription:
 
 - With `order="fifo"`, and in a queue group, fifo.py holds back whatever follows a missing message.
   ordering.py tells it whether that message can still arrive, and runs the timer that releases.

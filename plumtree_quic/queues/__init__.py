@@ -7,12 +7,13 @@ does. There is no leader or quorum, so a single survivor can keep working.
 
 A *replica* is a worker: a subscriber with `group=`. A *job store* holds the jobs of durable groups.
 Every publisher has one for its own jobs. A *keeper* is a node that the replicas name in `keepers=`,
-and whose job store holds the jobs of other publishers.
+and whose job store holds the jobs of other publishers. A group is *declared* if `keep_for` or a
+`Queue` has registered it with a job store, which then never evicts its jobs.
 
 service.py     builds the parts below, and is the rest of the node's way to them
 enqueuer.py    `Queue.enqueue`
 discovery.py   finds groups in the member list
-notices.py     floods the signed notices by which members remember a group without replicas
+notices.py     spreads signed descriptions of groups, so that they are known while no replica runs
 publisher/     waits until a job is accepted by a replica, or confirmed by keepers
 job_store/     the outbox, the ledgers, failed jobs, and the keepers' copies
 adoption/      takes over the job store of an instance that has stopped
@@ -48,13 +49,14 @@ One replica runs it (protocol/replica/replica.py has all rules, and the proofs)
   None starts a job before its view is confirmed  protocol/replica/replica.py      _is_confirmed
   Jobs with one key do not overlap                protocol/replica/schedule.py     _is_blocked
   Only the owner can lend a job                   protocol/replica/loans.py        _claim
+  A retry moves to another replica, if it can     protocol/replica/retries.py      route
   One version of a durable group works at a time  protocol/replica/versions.py     has_turn
-  A delayed job does not start before its time    protocol/replica/replica.py      _wake_due
+  A delayed job does not start before its time    protocol/replica/replica.py      _delay
 It is not lost in silence
   It enters the outbox before the message store   job_store/indexer.py             _before_store
   It is pending until a replica reports a result  protocol/job_store/ledger.py     on_progress
-  A full outbox rejects declared work             job_store/outbox_limit.py        _check_room
-  A full outbox waits for a group that works      job_store/outbox_wait.py         must_wait
+  A full outbox rejects a declared group's jobs   job_store/outbox_limit.py        _check_room
+  Otherwise, it blocks while the group works      job_store/outbox_wait.py         must_wait
   Survivors take over a failed replica's share    protocol/replica/replica.py      _take_over
   A leaving replica waits until others hold it    protocol/replica/handover.py     may_stop
   A stopping node reports what nobody else has    job_store/departure.py           report

@@ -20,7 +20,7 @@ Requests go to a member that can serve them
   Retries at full queues share one backoff                   retry_gate.py     wait
 An overloaded handler still answers in time
   It runs at most `concurrency` calls at once                handler_state.py  has_slot_for
-  A full queue rejects a request (`HandlerBusy`)             handlers.py       _make_room
+  A full queue sheds a request, or rejects the new one       handlers.py       _make_room
   Callers take turns in the queue                            caller_queue.py   end_turn
   Requests with ample time start before those at risk        scheduler.py      _by_priority
   A request is too late if no recent call was quick enough   shedding.py       is_too_late

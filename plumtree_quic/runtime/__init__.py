@@ -16,7 +16,7 @@ Certificates and policies are reloaded
   Expiry is reported in advance                 expiry.py                    poll
 The state directory survives restarts
   Sibling instances get separate directories    state_dir.py                 acquire
-  The epoch grows if the clock is set back      state_dir.py                 begin_epoch
+  The epoch grows even if the clock steps back  state_dir.py                 begin_epoch
   A crash never leaves a half-written file      state_dir.py                 write_atomically
   Another cluster's data is refused             state_dir_cluster.py         check_cluster
   A directory that others can write is logged   state_dir_permissions.py     warn_if_writable

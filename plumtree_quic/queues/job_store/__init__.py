@@ -6,11 +6,12 @@ the node has a store on disk. Without any store, the outbox is a private `Memory
 repair and retention ignore it.
 
 - Budget. outbox.py applies it, and outbox_pools.py orders the evictions. outbox_wait.py makes
-  broadcasts wait for the groups that are working, and outbox_limit.py rejects declared work.
+  broadcasts wait for the groups that are working, and outbox_limit.py rejects the jobs of declared
+  groups.
 - Stopping. departure.py hands the jobs over, and reports those that nobody has taken.
-- Canceling. jobs.py lists and reads jobs, and cancellation.py closes them in the record, which the
-  other keepers merge. Replicas would still run their backlog, so each job store tells one of them,
-  and stores what it has yet to tell.
+- Canceling. jobs.py lists and reads jobs, and cancellation.py marks them as canceled in the group's
+  record, which the other keepers merge. Replicas would still run their backlog, so each job store
+  notifies one of them, and saves the cancellations that it has not sent yet.
 - Retrying. failed_jobs.py publishes a failed job as a new broadcast, because offering the old
   bundle again would rerun the other jobs in it.
 - Sleeping. A delayed job is stored like any other. delays.py learns its time only to count it
@@ -25,40 +26,40 @@ that offers never wait for the disk.
 
 The promise of those keepers: once `Receipt.kept_by` returns, the job is run, listed as failed or
 canceled, as long as one confirming disk survives. At each keeper, a job only moves forward:
-unknown, pending, failed, closed. Keepers take the later state from each other, so they need no
-leader. A job becomes pending only once it is complete, so that one keeper's lack of a chunk or key
-cannot fail it on the others. In the table, protocol/ stands for queues/protocol/job_store/, and
-publisher/ for queues/publisher/.
+unknown, pending, failed, closed (done, canceled or discarded). Keepers take the later state from
+each other, so they need no leader. A job becomes pending only once it is complete, so that one
+keeper's lack of a chunk or key cannot fail it on the others. In the table, protocol/ stands for
+queues/protocol/job_store/, and publisher/ for queues/publisher/.
 
 Invariant                                             File                        Enforced by
 ----------------------------------------------------  --------------------------  ------------------
 A confirmation is true
   It counts only processes that ran at the same time  publisher/confirmations.py  _outcome
-  An ID that the keepers know names the same job      publisher/confirmations.py  _check_ids
+  A publisher stops if its job IDs were used before   publisher/confirmations.py  _check_ids
   A keeper answers only about the caller's own jobs   copies.py                   _confirm
   It confirms only pending, failed or closed jobs     copies.py                   _verdict
   Its stored record names the publisher's stream      copies.py                   _is_saved
-  It may deliver the job, and the replicas name it    copies.py                   _refusal
+  It may read and relay the job, and is in `keepers`  copies.py                   _refusal
   A job is pending only once it is committed          intake.py                   take
   That includes all of its chunks and keys            intake.py                   _check_complete
-  A job that it has refused is never closed           intake.py                   exempt
+  A job that it has refused stays unknown             intake.py                   exempt
 A confirmed job stays on disk
   A full outbox refuses new jobs                      intake.py                   _refusal
   Only the rows of undeclared work are evicted        outbox.py                   _evict
   A row stays while its job is pending or failed      indexer.py                  _demand
   A record is saved before its rows are deleted       job_store.py                _save
-  After a crash, a row without a record is a job      intake.py                   add_retained
+  After a crash, unrecorded rows become pending jobs  intake.py                   add_retained
   Topics change only while it holds no job            declarations.py             check_change
   A corrupt job is unknown again, not closed          protocol/declared.py        forget
 It is closed only for a reason
-  Only the declared replicas can finish it            protocol/directory.py       link
+  Only the declared replicas can finish it            protocol/directory.py       _declared_for
   Only keepers of one identity compare records        copies.py                   builtins
-  New topics' jobs are unknown again, not closed      protocol/declared.py        redeclared
+  Jobs on a newly added topic count as not received   protocol/declared.py        redeclared
   A keeper copies each job that it lacks              comparisons.py              refill
   An operator cancels only the jobs that they name    jobs.py                     select
-  A replica hears only of canceled or finished jobs   protocol/untold.py          make_offer
+  Replicas drop only canceled or finished jobs        protocol/untold.py          make_offer
   A retry is committed before its original is closed  failed_jobs.py              retry
-  Other keepers list the original until they have it  protocol/peers.py           close_retried
+  Others list the original until they have the retry  protocol/peers.py           close_retried
 It is run or listed
   It is offered until a replica reports its result    offer_sender.py             run
   If a replica gives it up, it has failed             protocol/declared.py        finish
@@ -71,5 +72,6 @@ The following avoid repeats and stalls. The promise does not depend on them:
 - It refuses gossip while the replicas do not name it (`on_gossip` in intake.py).
 - A new replica holds old jobs until a keeper has said which are finished (queues/replica/held.py).
 - A full replica leaves jobs on the keepers (`is_declared` in queues/replica/offers.py).
-- Publishers leave a sick keeper behind (`record_keepers` in proto/flow/receivers.py).
+- Publishers stop waiting for a keeper that keeps failing to confirm their messages
+  (`record_keepers` in proto/flow/receivers.py).
 """

@@ -13,7 +13,7 @@ Without keys, an owner whose slots are full lends jobs to replicas with free one
 of slots and loans travel in the reports. The owner alone decides who runs a job, so a job that need
 not wait costs no extra round trip. A replica whose calls fail borrows single jobs, with exponential
 backoff (probation.py). A retry that is due moves by the same kind of loan, to a replica that has
-not tried it (retries.py).
+not tried it (`route` in retries.py).
 
 A delayed job, or one between two attempts of `retry_for`, sleeps in every backlog (sleepers.py).
 Each replica wakes it by its own clock, and the usual owner runs it, so nobody has to agree on the
@@ -30,8 +30,9 @@ When the replicas change:
 - Hand-over (handover.py). A leaving replica finishes its calls. It may stop once the others have
   its results and hold its unfinished jobs. If the shutdown runs out of time first, it reports the
   jobs that it cannot leave to another replica or a job store as lost.
-- Versions (versions.py). Replicas with other topics, or that differ in having a key, cannot share
-  work. Of such durable versions, one works, and the others poll it for its results and backlog.
+- Versions (versions.py). Replicas cannot share work if their topics differ, or if only some have a
+  `key`. They form separate versions of the group. Only one version of a durable group runs jobs at
+  a time, and the others poll it for its results and backlog.
 - Takeover (failures.py). The survivors of a crash mark the jobs that the failed replica may have
   started, and divide its share. Repeated marks identify a poison message. isolation.py decides when
   a suspected poison message runs alone.
