@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from plumtree_quic.config.patterns import Topic
 
 GROUP_NAME = re.compile(r"[A-Za-z0-9._-]{1,48}")
-# Every replica advertises the first, and a durable one also the second, which keepers call.
+# Every replica advertises the first, and a durable one also the second, which job stores call.
 GROUP_PREFIX = "group:"
 KEEP_PREFIX = "keep:"
 # A node advertises the first for each group that it declares, and also the second if it does so

@@ -1,6 +1,7 @@
-"""What keepers and the replicas of a durable group send each other.
+"""What job stores and the replicas of a durable group send each other.
 
-A keeper is a publisher, for its own messages, or a node that the group names in `keepers`.
+A job store is a publisher, which holds its own jobs, or a keeper, which the group names in
+`keepers` and which holds the jobs of other publishers.
 """
 
 from typing import NamedTuple
@@ -84,7 +85,7 @@ class Progress(NamedTuple):
     """Answers a question, up to `last`.
 
     `held` includes `done`, which includes both `dropped` and `dead_lettered`. See `Report` for
-    those. In a claim, `kept` has the messages that the keeper would confirm. It is None before 1.8.
+    those. In a claim, `kept` has the messages that a keeper would confirm. It is None before 1.8.
     In an answer, `retries` has the jobs that sleep until their next attempt, with that Unix time in
     milliseconds.
     """
@@ -102,10 +103,10 @@ class Progress(NamedTuple):
 
 @structs.frozen(kw_only=True)
 class Offer:
-    """A keeper's call to a replica.
+    """A job store's call to a replica.
 
     Attributes:
-        is_greeting: whether the keeper has just turned to this replica, and needs the shape.
+        is_greeting: whether the job store has just turned to this replica, and needs the shape.
         has_store: whether it is able to keep the messages of other publishers.
         has_marks: whether it wants to hear of taken-over messages before they start.
         confirms: the counter of the last answer that it has received.
@@ -115,7 +116,7 @@ class Offer:
             bundles, `done` has their finished messages.
         dropped: in a greeting or with bundles, the messages that earlier replicas have dropped.
             They are not in `done`, which a replica passes on as handled.
-        publishers: in a greeting, those for which the keeper declares the group.
+        publishers: in a greeting, those for which a keeper declares the group.
         is_stopping: whether its jobs end with it soon, so the replica must take or report them.
     """
 
@@ -140,12 +141,12 @@ class Answer:
     """A replica's reply to an `Offer`.
 
     Attributes:
-        room: how many more messages it accepts from keepers.
+        room: how many more messages it accepts from job stores.
         took_bundles: False if they must be sent again, for example because it lacks a key.
-        awaits_confirmation: whether taken-over messages wait for the keeper's next offer, or have
+        awaits_confirmation: whether taken-over messages wait for the caller's next offer, or have
             recently done so.
         announced: the marks that apply if it fails now.
-        idle_s: how long ago the group last handled a job, if that was ahead of the keeper's jobs.
+        idle_s: how long ago the group last handled a job, if that was ahead of the caller's jobs.
         waits_for: the groups for whose room its calls wait, directly or through other groups.
         is_waiting, has_more: for a replica of another version, whether this one's version is not
             working, and whether it may have more jobs to forward. See
@@ -170,10 +171,10 @@ class Answer:
 
 @structs.frozen
 class Inquiry:
-    """A keeper's call to another keeper of a group, which replies with a claim.
+    """A call from one of a group's job stores to another, which replies with a claim.
 
     A claim has a `Progress` for each question, in which `held` are the pending messages that the
-    other keeper retains. The first three fields are those of the caller's ledger.
+    other job store retains. The first three fields are those of the caller's ledger.
     """
 
     handler: str
@@ -184,12 +185,12 @@ class Inquiry:
 
 @structs.frozen(kw_only=True)
 class SavedLedger:
-    """A ledger in a keeper's store.
+    """A job store's ledger, as it is saved in the message store.
 
     Attributes:
         done: at most MAX_RANGES of its ranges. The ledger is followed by the whole set.
         unlisted_count: how many pending messages did not fit in `pending`.
-        local_replica: the keeper's own process, while that is a replica. It has crashed if a later
+        local_replica: the node's own process, while that is a replica. It has crashed if a later
             process reads this.
         seen_at: when the group last had a replica, in Unix milliseconds. 0 before 0.10.0.
         begins_at, is_rolling_out: see `Ledger`.

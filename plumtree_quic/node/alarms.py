@@ -7,7 +7,7 @@ consumers.py decides whether anything needed the messages. These raise no alarm 
   seen the expired messages of one that it may have forgotten.
 - A gap that is found again after a restart, if the store shows that it was reported.
 
-The counters can overcount. Each keeper or stopping replica that had a job can count it. A large
+The counters can overcount. Each job store or stopping replica that had a job can count it. A large
 message can count once per chunk, and a private one together with the rest of its encrypted bundle.
 """
 

@@ -25,7 +25,7 @@ SATURATED_S = 2.0
 
 @structs.frozen
 class HealthIssue:
-    """A callback's current problems.
+    """The current problems of a callback, or of another part of the node, such as a job store.
 
     Attributes:
         label: the callback's kind and name, as shown in health reports.

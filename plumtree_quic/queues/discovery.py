@@ -74,7 +74,7 @@ class Discovery:
             self._timer = asyncio.get_running_loop().call_later(delay_s, self.scan)
 
     def scan(self) -> None:
-        """Tell the keeper about the replicas of durable groups, and warn about other groups."""
+        """Tell the job store about the replicas of durable groups, and warn about other groups."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -269,7 +269,7 @@ class Notices:
                 if not self._knows_default_groups(link.peer):
                     # It would wait for replicas that it cannot see, and report their jobs as lost.
                     unsent = [each for each in unsent if not is_default(each)]
-                # Newest first, or a keeper could use up its ledgers on evicted notices.
+                # Newest first, or a job store could use up its ledgers on evicted notices.
                 unsent.sort(key=lambda each: (each.shape is not None, -each.signed_at))
                 # One identity's throttled retirements must not hold up the others' descriptions.
                 retirement_count = sum(each.shape is None for each in unsent)

@@ -278,7 +278,7 @@ class QueueService:
     # --- startup ----------------------------------------------------------------------------------
 
     def restore(self, recovered: Recovered, outbox: OutboxContents, instance: str | None) -> None:
-        """Take the outbox, load the keeper's code if needed, and mark the directory. Blocks."""
+        """Take the outbox, load the job store's code if needed, and mark the directory. Blocks."""
         self._outbox_contents = outbox if outbox.rows or outbox.values else None
         has_recovered = recovered.ledgers or self._outbox_contents
         if has_recovered or self._declarations or self.has_durable_group:
@@ -319,7 +319,7 @@ class QueueService:
         self.discovery = Discovery(self._state, driver, self)
 
     def start(self, delivery: Delivery, is_node_ready: Callable[[], bool]) -> None:
-        """Start the keeper if it has work, then adoption, and then the replicas."""
+        """Start the job store if it has work, then adoption, and then the replicas."""
 
         def attach(group: Group) -> None:
             group.attach(
@@ -380,7 +380,7 @@ class QueueService:
         return self.job_store
 
     def informed_job_store(self) -> JobStore:
-        """Return the keeper for a call about a group's jobs, even if this node has no jobs."""
+        """Return the job store for a call about a group's jobs, even if this node has no jobs."""
         if self.job_store is None:
             self.start_job_store()
             self.discovery.scan()
@@ -479,7 +479,7 @@ class QueueService:
                 logger.warning(_RELAYED, name, extra={"event": "group.unkept"})
 
     def on_bundle(self, stored: StoredBundle) -> None:
-        """Show the keeper a bundle that is about to be delivered."""
+        """Show the job store a bundle that is about to be delivered."""
         if not (self.has_published or stored.link) and stored.origin == self._state.node_id:
             self._on_published()
         job_store = self.job_store
@@ -521,7 +521,7 @@ class QueueService:
         return () if job_store is None else job_store.comparisons.readiness()
 
     def health_issues(self, now: float) -> tuple[HealthIssue, ...]:
-        """Return the issues of the replicas, the keeper, `kept_by` and adoption. Thread-safe."""
+        """Return the issues of the replicas, the job store, `kept_by` and adoption. Thread-safe."""
         monitor = self.confirmation_monitor
         job_store = self.job_store
         adoption = self.adoption
@@ -555,7 +555,7 @@ class QueueService:
             group.end_handover()
 
     def begin_job_store_handover(self) -> None:
-        """Prepare the keeper for its own handover."""
+        """Prepare the job store for its own handover."""
         self.discovery.scan()  # a short-lived publisher may not have opened its ledgers yet
 
     def is_job_store_handing_over(self) -> bool:
@@ -574,7 +574,7 @@ class QueueService:
             job_store.departure.end_handover()
 
     def close(self) -> None:
-        """Stop the replicas, and then the keeper."""
+        """Stop the replicas, and then the job store."""
         for group in self._groups:
             group.close()
         for each in (self.job_store, self._confirmations):

@@ -48,7 +48,7 @@ Phase = Literal["new", "starting", "running", "draining", "closed"]
 
 
 class AcceptanceWaiter(Protocol):
-    """What a `Receipt` needs from the keeper. See queues/publisher/acceptance.py."""
+    """What a `Receipt` needs from the job store. See queues/publisher/acceptance.py."""
 
     async def wait(
         self,
@@ -70,7 +70,7 @@ class NodeState:
         node_id: with instance="auto", the ID has no instance name until startup.
         slot: the port and state directory reserved for this process.
         address: the advertised "host:port", once the socket is bound.
-        acceptance: returns what `Receipt.accepted_by` waits on, and starts the keeper if needed.
+        acceptance: returns what `Receipt.accepted_by` waits on, and starts the job store if needed.
         confirmations: returns what `Receipt.kept_by` waits on.
         loop: the node's event loop, or None before startup and after shutdown.
         conflict: the error that stopped the node, if another process took over its ID.

@@ -1,4 +1,4 @@
-"""Encodes and decodes the calls of keepers, and the ledgers in their stores.
+"""Encodes and decodes the calls of job stores, and their saved ledgers.
 
 Each `read_` function raises WireError if its input is malformed.
 """

@@ -42,7 +42,8 @@ RESUMED_FETCH_S = 10.0
 MAX_DORMANT_FETCHES = 4_096
 # A key that has been wanted for this long is reported by `failing`.
 FAILING_AFTER_S = 10.0
-# A keeper repeats its offer of a group's message every 30 s. The key must stay wanted in between.
+# A job store repeats its offer of a group's message every 30 s.
+# The key must stay wanted in between.
 MIN_REPLAY_RETENTION_S = 60.0
 
 

@@ -1,7 +1,7 @@
 """Adopts the outbox of an instance that has stopped and does not return.
 
 This file decides when; queues/adoption/siblings.py has the marker and the locks, and transfer.py
-moves the work. Only the latter needs a keeper, and it is not loaded until there is something to
+moves the work. Only the latter needs a job store, and it is not loaded until there is something to
 adopt.
 """
 

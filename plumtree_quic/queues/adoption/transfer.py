@@ -1,4 +1,4 @@
-"""Moves the work in a stopped instance's outbox to this node's keeper.
+"""Moves the work in a stopped instance's outbox to this node's job store.
 
 The rows are copied and committed first, and only then deleted. After a crash in between, both
 stores have the work. Its messages keep their IDs, so replicas recognize the copies.
@@ -239,7 +239,7 @@ class Transfer:
         for row, jobs in rows:
             self._outbox.adopted.take_back(stream, (row.first, row.last))
             if is_own and (copy := self._outbox.row(stream, row.first)) and not copy.is_own:
-                self._outbox.give_up(stream, row.first)  # this node has it as a named keeper
+                self._outbox.give_up(stream, row.first)  # this node has it as a keeper
             ticket = self._outbox.put(
                 by_first[row.first].bundle, row.origin, is_own=is_own, jobs=jobs
             )

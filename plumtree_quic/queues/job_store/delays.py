@@ -1,4 +1,4 @@
-"""Reads the due times in the headers of a keeper's jobs, and wakes the jobs whose time has come."""
+"""Reads the due times in the jobs' headers, and wakes the jobs whose time has come."""
 
 import contextlib
 import time

@@ -1,4 +1,4 @@
-"""Hands a stopping keeper's jobs to replicas and other keepers, and reports those that remain."""
+"""Hands a stopping node's jobs to replicas and other job stores, and reports those that remain."""
 
 import logging
 import time
@@ -24,7 +24,7 @@ class Departure:
     """Poll `is_handing_over`, and then call `end_handover` and `report`.
 
     Args:
-        is_durable: whether the keeper's jobs outlive its process.
+        is_durable: whether this node's jobs outlive its process.
         wake: asks a group's replicas now.
     """
 
@@ -37,11 +37,11 @@ class Departure:
 
     @property
     def is_retaining(self) -> bool:
-        """Whether others may rely on this keeper. Two that stop together must not."""
+        """Whether others may rely on this job store. Two that stop together must not."""
         return self._began_at == inf or self._is_durable
 
     def is_handing_over(self) -> bool:
-        """Whether replicas or keepers may yet take over pending messages. This asks them."""
+        """Whether replicas or other job stores may yet take over pending jobs. This asks them."""
         self._indexer.update_times()
         if not self._indexer.is_loaded:
             return True  # it is not known yet what is pending
@@ -93,7 +93,7 @@ class Departure:
         return not any(each.missing(*jobs) for each in refused for jobs in at_risk.items())
 
     def end_handover(self) -> None:
-        """Note that the node leaves now, so replicas and other keepers stop relying on it."""
+        """Note that the node leaves now, so replicas and other job stores stop relying on it."""
         for group in self._directory.groups:
             group.end_handover(self._began_at)
 

@@ -1,4 +1,4 @@
-"""Tells when a keeper's messages are at risk, for health, the log, metrics and `status`."""
+"""Tells when a job store's messages are at risk, for health, the log, metrics and `status`."""
 
 import logging
 import time
@@ -45,7 +45,7 @@ _FORGET_GROUP = "forget_group, which deletes a group's pending and failed jobs"
 
 @attrs.define(eq=False, repr=False)
 class JobStoreHealth:
-    """The health of one keeper's groups. Other threads may read the attributes.
+    """The health of one job store's groups. Other threads may read the attributes.
 
     Attributes:
         problems: one for each group name, as the rest of a sentence about that group.

@@ -1,4 +1,4 @@
-"""Adds a keeper's messages to its ledgers, and puts those that they need in its outbox."""
+"""Adds a job store's messages to its ledgers, and puts those that they need in its outbox."""
 
 import asyncio
 import logging

@@ -1,4 +1,4 @@
-"""Asks a group's other keepers whether they have the messages that this one is about to report.
+"""Asks a group's other job stores whether they have the messages that this one would report.
 
 A publisher also asks which of its failed and long-pending jobs the keepers have on disk. It leaves
 those to them, as it does after `kept_by`.
@@ -47,7 +47,7 @@ from plumtree_quic.wire.job_stores import pack_claim, pack_inquiry, read_claim, 
 
 # Each sweep then sees a claim that is newer than the previous sweep.
 INTERVAL_S = SWEEP_INTERVAL_S / 2
-# A stopping keeper asks more often, because its last messages may still be on their way.
+# A stopping job store asks more often, because its last messages may still be on their way.
 STOPPING_INTERVAL_S = 0.05
 # For jobs that a publisher lists as failed, in case a keeper that was away has them too.
 FAILED_INTERVAL_S = 60.0
@@ -64,7 +64,7 @@ class Inquiries:
     _reader: RetainedReader
     _confirmable: Callable[[Ledger, Process], Intervals]
     _tasks: dict[tuple[OfferPlanner, NodeId], asyncio.Task[None]] = attrs.field(factory=dict)
-    # While this node stops, the keepers whose last call has failed.
+    # While this node stops, the job stores whose last call has failed.
     _failed: set[tuple[OfferPlanner, NodeId]] = attrs.field(factory=set)
 
     def _is_trusted(self, ledger: Ledger, member: NodeId, stream: Process) -> bool:
@@ -97,7 +97,7 @@ class Inquiries:
                 self._start(group, keeper)
 
     def ask_before_stopping(self, group: OfferPlanner, now: float) -> bool:
-        """Ask about all pending and unsettled jobs. Return whether a keeper may yet claim them."""
+        """Ask about all pending and unsettled jobs. Return whether anyone may yet claim them."""
         ledger = group.ledger
         keepers = self._keepers(ledger, [*ledger.pending, *ledger.unsettled])
         keepers = [each for each in keepers if (group, each) not in self._failed]

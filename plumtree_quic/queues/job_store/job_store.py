@@ -1,7 +1,7 @@
-"""Keeps a node's messages for durable groups, which is what lets them outlive all replicas.
+"""The job store: keeps a node's messages for durable groups, so that they outlive all replicas.
 
-It copies the unfinished messages to its outbox, which is in its store, or else in memory. Each
-group's ledger is saved beside them.
+It copies the unfinished messages to its outbox, which is in the message store, or else in memory.
+Each group's ledger is saved beside them.
 """
 
 import asyncio
@@ -71,7 +71,7 @@ from plumtree_quic.wire.job_stores import pack_offer, read_answer
 logger = logging.getLogger("plumtree_quic")
 
 MAX_GREETING_DELAY_S = 2.0
-# After loading ledgers, the keeper waits this many times as long as that took.
+# After loading ledgers, the job store waits this many times as long as that took.
 LOAD_PAUSE_FACTOR = 3
 # Ledgers are saved every second, unless that would write more than this.
 MAX_SAVED_BYTES_PER_S = 2 << 20
@@ -79,12 +79,12 @@ MAX_SAVED_BYTES_PER_S = 2 << 20
 MIN_EXTENDED_RETENTION_S = 300.0
 # After a restart, a group's replicas and notices get this long to show that it has not ended.
 RESTART_GRACE_S = 60.0
-# While all jobs sleep, how often the keeper looks for those that are undeliverable.
+# While all jobs sleep, how often the job store looks for those that are undeliverable.
 ASLEEP_CHECK_INTERVAL_S = 10.0
 
 
 class JobStore:
-    """Call `tick` every second. `ledgers` and `contents` are what the store has recovered.
+    """Call `tick` every second. `ledgers` and `contents` are what the message store has recovered.
 
     `calling_group` returns the queue group whose call is running the current code, or "".
 
@@ -313,7 +313,7 @@ class JobStore:
 
     def _wake_all(self, groups: Iterable[OfferPlanner], since: float) -> None:
         for group in groups:
-            # Otherwise, only the target would know that this keeper gets those instances' results.
+            # Otherwise, only the target would know that this node gets those instances' results.
             if self._own.has_former_ids:
                 group.introduce(since)
             self.wake(group)
@@ -466,7 +466,7 @@ class JobStore:
                 await self._streams.when_durable(ticket)
 
     def on_inquiry(self, caller: NodeId, payload: bytes) -> bytes | None:
-        """Answer another keeper."""
+        """Answer another job store."""
         if self._is_closed:
             return None
         self.indexer.flush()

@@ -1,4 +1,4 @@
-"""Makes a keeper's calls for one durable group, as its `OfferPlanner` decides."""
+"""Makes a job store's calls for one durable group, as its `OfferPlanner` decides."""
 
 import asyncio
 import contextlib
@@ -158,7 +158,7 @@ class OfferSender:
         return _rows(page, (span for stored in page for span in self._finished_in(stored.bundle)))
 
     def _dropped_rows(self, page: list[StoredBundle]) -> SeqRanges:
-        """Return the failed messages of a page, which named keepers must not take for handled."""
+        """Return the failed messages of a page, which keepers must not take for handled."""
         ledger = self._group.ledger
         if not (page and ledger.shape.keepers):
             return ()

@@ -1,4 +1,4 @@
-"""Holds a keeper's bundles until its groups have finished them, within the outbox's budget.
+"""Holds a job store's bundles until its groups have finished them, within the outbox's budget.
 
 The ledgers say which bundles are needed. A row is *declared* while it has a pending or failed job
 of a declared group. Declared rows are never evicted, and new ones are rejected when they fill the

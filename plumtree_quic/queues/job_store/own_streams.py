@@ -1,4 +1,4 @@
-"""Tells which streams a keeper's store has published, under any instance name."""
+"""Tells which streams were published from this node's message store, under any instance name."""
 
 from collections.abc import Iterable
 from itertools import chain, islice

@@ -1,4 +1,4 @@
-"""Reads the messages that a keeper retains, from its outbox, store or message cache."""
+"""Reads the messages that a job store retains, from its outbox, the message store or the cache."""
 
 import asyncio
 import contextlib

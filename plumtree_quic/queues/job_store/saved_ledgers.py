@@ -1,4 +1,4 @@
-"""Saves a keeper's ledgers in its store. Without a `LedgerStore`, they stay in memory.
+"""Saves a job store's ledgers in the message store. Without a `LedgerStore`, they stay in memory.
 
 Declared groups are saved in the outbox instead.
 """

@@ -22,7 +22,7 @@ from plumtree_quic.queues.protocol.job_store.offer_planner import (
     OfferPlanner,
 )
 
-# The delay between the questions doubles from this, until the keeper's own polls are as quick.
+# The delay between the questions doubles from this, until the job store's own polls are as quick.
 INITIAL_DELAY_S = 0.001
 # It may have been handled: a new or trimmed ledger knows nothing about evicted messages.
 EXPIRED = "it expired on this node, which has no record that a replica accepted it"

@@ -1,7 +1,7 @@
 """A group's subscription, which passes on each message together with its signed bundle.
 
 A late key holds back the group's other messages from the same bundle, and in a durable group, the
-rest of that keeper's backlog. A new replica waits for the key before it starts.
+rest of that job store's backlog. A new replica waits for the key before it starts.
 """
 
 from collections.abc import Callable, Iterable, Sequence

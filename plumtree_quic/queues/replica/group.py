@@ -101,7 +101,7 @@ class Group(NodeSubscriber):
     Attributes:
         handler: the name of its built-in handler. It has a hash of the topics and of whether there
             is a key, because replicas that differ in these cannot share work. See turns.py.
-        builtins: that handler, and for a durable group the one that keepers call.
+        builtins: that handler, and for a durable group the one that job stores call.
         unadvertised: for a durable group, the handler that its other versions call.
         may_be_declared: whether a declaration can apply to its jobs.
     """
@@ -507,7 +507,7 @@ class Group(NodeSubscriber):
         # The shutdown can cause any error, for example by closing the application's database.
         if replica.is_leaving and not isinstance(failure.error, FINAL_ERRORS):
             is_cut_short = failure.is_interrupted or not self._state.accepts_broadcasts
-            # A keeper that is offline may return, and offer it to the next replica.
+            # A job store that is offline may return, and offer it to the next replica.
             may_succeed_later = is_cut_short or self.work.is_durable_group
             would_be_dropped = may_succeed_later and retrier.dead_letter_topic(message) is None
             has_taker = replica.has_other_owner(entry) or self._is_offered_again(entry.stream)

@@ -1,7 +1,8 @@
-"""Holds undeclared history until a named keeper has said what is finished (rule 11 in replica.py).
+"""Holds undeclared history until a keeper has said what is finished (rule 11 in replica.py).
 
-A keeper's store can supply old jobs by gossip before the keeper's first call arrives. No keeper may
-have the others, so they are only delayed, never skipped. history.py decides which jobs are old.
+A keeper's message store can supply old jobs by gossip before the keeper's first call arrives. The
+other old jobs may have no job store left, so they are only delayed, never skipped. history.py
+decides which jobs are old.
 
 Later jobs with the same key wait for the held ones. If their publisher returns, its first new jobs
 can be held too. The hold ends RESULTS_DELAY_S after a keeper's greeting, or after MAX_HOLD_S. It
@@ -43,7 +44,7 @@ class HeldJobs:
     _ends_at: float = inf
 
     def on_named_keeper(self, now: float) -> None:
-        """Note that a named keeper has greeted the replica."""
+        """Note that a keeper has greeted the replica."""
         self._ends_at = min(self._ends_at, now + RESULTS_DELAY_S)
 
     def hold(self, parcel: Parcel, now: float) -> bool:
@@ -75,7 +76,7 @@ class HeldJobs:
         elif now >= self._release_at:
             self._give_up("it has waited for five minutes", now)
         elif self.count > self._replica.room(ROOM_SHARE, self._size):
-            # The other half is for the jobs that keepers offer, so that none of these overflows.
+            # The other half is for the jobs that job stores offer, so that none of these overflows.
             self._ends_at = now
             self._give_up("its backlog is half full", now)
 

@@ -1,8 +1,8 @@
 """Separates a durable group's new work from gossiped history (rule 11 in replica.py).
 
 Peers retain a job whether or not it is finished, and a new replica cannot tell. If the publisher
-has declared the group, its outbox can, so the replica leaves the job to the keepers. Any other job
-may have no keeper left, and runs even if that repeats it. It first waits for named keepers, if the
+has declared the group, its outbox can, so the replica leaves the job to the job stores. Any other
+job may have no job store left, and runs even if that repeats it. It first waits for keepers, if the
 group has any: see held.py.
 """
 
@@ -63,7 +63,7 @@ class History:
         return is_old and self.is_declared(bundle)
 
     def skip(self, stored: StoredBundle, now: float) -> bool:
-        """Return whether a bundle from gossip is left to the keepers, and note it if so."""
+        """Return whether a bundle from gossip is left to the job stores, and note it if so."""
         bundle = stored.bundle
         if not self.covers(bundle):
             return False

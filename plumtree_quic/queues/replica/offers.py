@@ -1,4 +1,4 @@
-"""Serves the keepers of a durable group at one replica."""
+"""Answers the calls of a durable group's job stores at one replica."""
 
 import logging
 import time
@@ -34,7 +34,7 @@ BUNDLES_PER_S = 20_000.0
 BUNDLES_BURST = 40_000.0
 CALL_COST = 20
 CHAIN_COST = 20
-# How long a named keeper has to greet a new replica, or to return.
+# How long a keeper has to greet a new replica, or to return.
 NAMED_KEEPER_TIMEOUT_S = 10.0
 
 
@@ -60,12 +60,12 @@ class Offers:
     _wake: Callable[[], None]
     _keep_order: Callable[[float], None]
     _waits_for: Callable[[], tuple[str, ...]]
-    _stopping: set[Process] = attrs.field(factory=set)  # the keepers whose jobs end with them
+    _stopping: set[Process] = attrs.field(factory=set)  # the job stores whose jobs end with them
     _on_disk: set[Process] = attrs.field(factory=set)  # the backlog's streams with such an outbox
     # For each stream of the backlog, its last message while a keeper with `publishers` was live.
     _kept_through: dict[Process, int] = attrs.field(factory=dict)
     _buckets: dict[NodeId, TokenBucket] = attrs.field(factory=dict)
-    _named: dict[MemberKey, int] = attrs.field(factory=dict)  # the epoch of each named keeper
+    _named: dict[MemberKey, int] = attrs.field(factory=dict)  # the epoch of each keeper
     _keepers_with_publishers: dict[MemberKey, tuple[str, ...]] = attrs.field(factory=dict)
     # The epoch of each keeper that declares the group with `publishers`, and is not named.
     _unnamed: dict[MemberKey, int] = attrs.field(factory=dict)
@@ -80,7 +80,7 @@ class Offers:
         self.results = Results(self._driver, self._name, self._replica, self.has_named_keeper)
 
     def on_offer(self, keeper: NodeId, payload: bytes) -> bytes | None:
-        """Answer a keeper. Unless it is named, it speaks only for its own messages."""
+        """Answer a job store. Unless it is a keeper, it speaks only for its own messages."""
         now = time.monotonic()
         bucket = self._buckets.setdefault(keeper, TokenBucket(BUNDLES_PER_S, BUNDLES_BURST))
         if not bucket.take(now, CALL_COST):
@@ -136,7 +136,7 @@ class Offers:
         return pack_answer(answer)
 
     def _is_too_large(self, bundles: Sequence[Bundle]) -> bool:
-        """Whether a page could overflow the backlog. The keeper then retries, with small ones."""
+        """Whether a page could overflow the backlog. The caller then retries, with small ones."""
         size = sum(max(len(each.raw), each.body_bytes) for each in bundles)
         count = sum(each.count for each in bundles)
         if size <= PAGE_BYTES or len(bundles) == 1:
@@ -155,7 +155,7 @@ class Offers:
         try:
             result = self._parcels.receive(keeper, offer.bundles, now, before_adding=before_adding)
         finally:
-            if not is_named:  # a named keeper can have the streams of any number of publishers
+            if not is_named:  # a keeper can have the streams of any number of publishers
                 answers.charge(keeper, answers.footprint(spans) - footprint, now)
         return result is not None
 
@@ -170,14 +170,14 @@ class Offers:
         bundles = tuple(each for each in offer.bundles if each.origin in own)
         return attrs.evolve(offer, bundles=bundles)
 
-    # --- publishers without a keeper --------------------------------------------------------------
+    # --- which job stores have a stream -----------------------------------------------------------
 
     def _is_live(self, process: Process) -> bool:
         member = self._driver.members.get(process[0])
         return member is not None and member.is_live and member.epoch == process[1]
 
     def _live_record(self, process: Process) -> Record | None:
-        """Return the record of a keeper that is running, and knows this group to be durable."""
+        """Return the record of a job store that is running, and knows this group to be durable."""
         member = self._driver.members.get(process[0])
         if member is None or not member.is_live or process in self._stopping:
             return None
@@ -193,13 +193,13 @@ class Offers:
         return None if record is None else record.node_id
 
     def has_named_keeper(self, started_by_ms: float = inf) -> bool:
-        """Whether a live named keeper has called, which has a store and may relay."""
+        """Whether a live keeper has called, which has a message store and may relay."""
         policy = self._driver.policy
         processes = ((key, epoch) for key, epoch in self._named.items() if epoch <= started_by_ms)
         return any(map(policy.may_relay, filter(None, map(self._live_id, processes))))
 
     def has_keeper_with_publishers(self, stream: Process) -> bool:
-        """Whether a live named keeper declares the group for a stream's publisher."""
+        """Whether a live keeper declares the group for a stream's publisher."""
         if not self._keepers_with_publishers:
             return False
         state = self._replica.backlog.streams.get(stream)
@@ -262,7 +262,7 @@ class Offers:
         return self.is_in_outbox(stream) or self.is_on_disk(stream)
 
     def is_kept(self, stream: Process, since: tuple[int, int] | None = None) -> bool:
-        """Whether a keeper offers these messages again, or reports them, if the group stops.
+        """Whether a job store offers these messages again, or reports them, if the group stops.
 
         `since` is the sequence number and `sent_at` of the oldest message in question. It defaults
         to the stream's oldest in the backlog.
@@ -280,7 +280,7 @@ class Offers:
         is_asked = state and state.asked_by and self._live_id(state.asked_by)
         if state and is_asked and state.asked_from <= seq:
             return True
-        # A keeper has only the messages since it started, unless its store is older.
+        # A keeper has only the messages since it started, unless its message store is older.
         return self.has_named_keeper(sent_at) or self.has_keeper_with_publishers(stream)
 
     def was_kept(self, stream: Process, seq: int) -> bool:

@@ -186,8 +186,8 @@ class Parcels:
         """Add the authentic bundles to the backlog, or return None if they must be sent again.
 
         Returns the ranges in which the replica must decline whatever it still lacks. Raises
-        WireError if a bundle is malformed. A keeper's bundles come with `before_adding`, which is
-        called with those that are about to be added.
+        WireError if a bundle is malformed. A job store's bundles come with `before_adding`, which
+        is called with those that are about to be added.
         """
         is_from_keeper = before_adding is not None
         verified = []
@@ -212,7 +212,7 @@ class Parcels:
             return None
         if before_adding is not None:
             before_adding([each.stored.bundle for each in settled])
-        # A keeper's barriers keep the order, without reassigning the whole backlog.
+        # A job store's barriers keep the order, without reassigning the whole backlog.
         return rejected + self._add(settled, now, is_forwarded=not is_from_keeper)
 
     def keep_spares(

@@ -1,7 +1,7 @@
-"""Warns if the last replica of a durable group stops with results that no keeper has.
+"""Warns if the last replica of a durable group stops with results that no job store has.
 
-Replicas keep results only in memory, so a publisher that was away offers those jobs again. A keeper
-asks just one replica. The others cannot see that, and assume it while the keeper is running.
+Replicas keep results only in memory, so a publisher that was away offers those jobs again. A
+job store asks just one replica. The others cannot see that, and assume it while the job store runs.
 
 A replica counts only the jobs that it saw finish. With several replicas, it can miss undeclared
 jobs, and those that finished before a crashed publisher was suspected. Replicas that stop together
@@ -34,13 +34,13 @@ class Results:
     _group: str
     _replica: Replica
     _has_named_keeper: Callable[[], bool]
-    # For each keeper, the other instances whose jobs are in its store.
+    # For each job store, the other instances whose jobs it holds.
     _former_keys: dict[MemberKey, set[MemberKey]] = attrs.field(factory=dict)
-    # As of the last check, the publishers whose keepers could have asked another replica.
+    # As of the last check, the publishers whose job stores could have asked another replica.
     _served: set[MemberKey] = attrs.field(factory=set)
 
     def on_answered(self, keeper: NodeId, offer: Offer) -> None:
-        """Note that a keeper has asked for the results of some streams, or has them already."""
+        """Note that a job store has asked for the results of some streams, or has them already."""
         if former_ids := [each for each in offer.former_ids if each.identity == keeper.identity]:
             self._former_keys[member_key(keeper)] = set(map(member_key, former_ids))
         streams = [each.stream for each in offer.questions]
@@ -56,7 +56,7 @@ class Results:
                 yield stream, state, state.origin
 
     def check(self) -> None:
-        """Forget the results that a keeper has probably received from another replica."""
+        """Forget the results that a job store has probably received from another replica."""
         members = self._driver.members
         self._former_keys = {key: ids for key, ids in self._former_keys.items() if members.get(key)}
         candidates = members if self._replica.peers else ()

@@ -1,4 +1,4 @@
-"""Remembers the jobs that a replica has left to their keepers. history.py decides which."""
+"""Remembers the jobs that a replica has left to job stores. history.py decides which."""
 
 import logging
 from collections.abc import Iterable
@@ -133,7 +133,7 @@ class SkippedJobs:
                 publisher.unexplained.remove(
                     stream, state.received.within(seqs.lowest, seqs.highest)
                 )
-                news_at = max(news_at, state.updated_at)  # a keeper sends older jobs first
+                news_at = max(news_at, state.updated_at)  # a job store sends older jobs first
         return bool(publisher.unexplained) and now >= news_at + WARNING_DELAY_S
 
     def _has_adopter(self, publisher: NodeId) -> bool:

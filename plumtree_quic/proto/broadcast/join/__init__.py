@@ -54,7 +54,7 @@ These modules decide what the node reports, or what its groups run:
 - driver/past_epochs.py lets a FIFO subscription notice a gap at the end of an earlier epoch.
 - driver/reported_gaps.py saves the reported gaps in the store, so that they are reported only once.
 - queues/replica/history.py makes a new replica leave a declared group's earlier jobs to the
-  keepers.
+  job stores.
 
 The tests are in tests/pubsub/. The first four are in test_restart_table.py.
 

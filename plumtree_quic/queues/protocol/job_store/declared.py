@@ -50,7 +50,7 @@ class DeclaredGroup:
         ledgers: those whose replicas may finish the work.
         touched: the messages whose state has changed. The outbox clears it.
         dead_lettered: the failed jobs whose letter was published. A full outbox evicts them.
-        unlogged: the jobs that have failed since the keeper last logged them.
+        unlogged: the jobs that have failed since the job store last logged them.
         untold: the jobs that were canceled, or closed by another keeper, while replicas may still
             have them. Each ledger has a copy, and this set is cleared once those are empty.
         received: the messages under this node's ID that came from a peer. Anyone with its key can

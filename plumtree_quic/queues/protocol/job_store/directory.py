@@ -1,4 +1,4 @@
-"""Decides which durable groups a keeper has ledgers for, and which members speak for each.
+"""Decides which durable groups a job store has ledgers for, and which members speak for each.
 
 Any member can advertise any group. Each identity therefore gets a ledger of its own, and shares one
 only with an identity that it admits as a replica and that admits it in turn. If the group is
@@ -54,7 +54,7 @@ class _Priority(IntEnum):
 
 @attrs.define(eq=False, repr=False)
 class Directory:
-    """A keeper's groups. Call `update` after any other change.
+    """A job store's groups. Call `update` after any other change.
 
     Attributes:
         declared: the groups that this node has declared, by name.
@@ -66,7 +66,7 @@ class Directory:
         retired: the groups that their own identity has retired.
         plain: the identities of the live plain replicas, by the `keep:` handler that they lack.
         unix_offset_s: what to add to `now` to get the Unix time.
-        expires_from: until then, a restarted keeper waits to hear of groups that seem to be gone.
+        expires_from: until then, a restarted job store waits to hear of groups that seem gone.
         keepers_with_publishers: by group name, the live members that declare it with `publishers`.
         to_greet: the replicas that must be asked for their shape, by candidate.
     """
@@ -126,7 +126,7 @@ class Directory:
         return not served or any(at.ledger.shape.is_named or at.awaits_greetings for at in served)
 
     def has_moved(self, declared: DeclaredGroup) -> bool:
-        """Whether a publisher has no jobs left for a group, which named keepers now declare."""
+        """Whether a publisher has no jobs left for a group whose keepers now declare it."""
         if declared.has_publishers or declared.pending or declared.failed or not declared.is_loaded:
             return False
         keepers = self.keepers_with_publishers.get(declared.name, ())
@@ -157,7 +157,7 @@ class Directory:
             group.seen_at = min(now, saved.seen_at / 1000 - self.unix_offset_s)
 
     def add_copy(self, original: Ledger, now: float) -> OfferPlanner:
-        """Add a ledger with the finished messages of another keeper's."""
+        """Add a ledger with the finished messages of another job store's ledger."""
         ledger = self._new_ledger(original.handler, original.identity, original.shape, now)
         for stream, seqs in original.done.items():
             ranges = seqs.ranges()
@@ -260,8 +260,8 @@ class Directory:
     def _needs_all_names(self, key: Candidate, *, was_named: bool) -> bool:
         """Whether every replica must be asked which keepers it names.
 
-        A replica must know its named keepers. Other nodes spare themselves the connections, unless
-        the replicas that they know have omitted the keepers that declare the group.
+        A replica must know its keepers. Other nodes spare themselves the connections, unless the
+        replicas that they know have omitted the keepers that declare the group.
         """
         shape = self._shapes.get(key) or self.remembered.get(key)
         if was_named or (shape is not None and shape.is_named):

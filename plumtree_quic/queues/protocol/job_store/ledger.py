@@ -1,4 +1,4 @@
-"""A keeper's record of what one durable group has done with its messages.
+"""A job store's record of what one durable group has done with its messages.
 
 Invariant: a retained job of the group is pending until a replica reports it as done, or until it is
 counted in `lost`, by the last version of the ledger that has it. If this node has published a job
@@ -61,13 +61,13 @@ class Ledger:
     """The position of the group that `identity` advertises as `handler`.
 
     Attributes:
-        lost: the keeper's losses, by reason: "expired", "dropped" or "abandoned".
+        lost: the job store's losses, by reason: "expired", "dropped" or "abandoned".
         done: the messages that replicas have finished, and those on other topics. Messages that
-            expire here are not done, because another keeper may still have them.
+            expire here are not done, because another job store may still have them.
         dropped: those of `done` that have failed.
         dead_lettered: those of `dropped` whose letter was published.
         failed: those of `dropped` that this node lists, unless they are declared.
-        unlogged: the jobs that have joined `failed` since the keeper last logged them.
+        unlogged: the jobs that have joined `failed` since the job store last logged them.
         unsettled: failed jobs that join `failed` unless one of the group's keepers has them. They
             stay here if they are evicted, because only then is it known whether they are lost.
         skipped: messages on the group's topics that are not its jobs. Replicas are not told of
@@ -79,12 +79,12 @@ class Ledger:
         declared: the declared group whose work its replicas may finish.
         touched: the messages that have left `pending` or joined `done`. The outbox clears it.
         unreported: the expired messages whose report may still be held back by a rate limit. They
-            are saved as pending, so that they expire again if the keeper crashes before then.
-        confirmed: messages that a named keeper has confirmed, so they cannot be lost here.
+            are saved as pending, so that they expire again if the job store crashes before then.
+        confirmed: messages that a keeper has confirmed, so they cannot be lost here.
         declared_by_publisher: messages whose signed bundle says that their publisher keeps them for
             this group. It lists those that fail, so they are not lost.
-        has_keeper_with_publishers: whether a live named keeper declares the group with
-            `publishers`, and this node does not. That keeper reports the lack of replicas.
+        has_keeper_with_publishers: whether a live keeper declares the group with `publishers`, and
+            this node does not. That keeper reports the lack of replicas.
         expects_keepers: whether the group names keepers, which are running or only briefly away.
         is_plain: whether a default group's new jobs are left to gossip, because its replicas are
             plain or cannot be reached.
@@ -174,7 +174,7 @@ class Ledger:
         return self._is_shared_with(identity, () if shape is None else shape.replicas)
 
     def is_asked_by(self, inquiry: Inquiry) -> bool:
-        """Whether another keeper's ledger is for the same group."""
+        """Whether another job store's ledger is for the same group."""
         is_same_group = inquiry.handler == self.handler
         return is_same_group and self._is_shared_with(inquiry.identity, inquiry.replicas)
 
@@ -273,7 +273,7 @@ class Ledger:
             )
 
     def on_progress(self, progress: Progress) -> None:
-        """Apply a replica's or keeper's answer about a stream."""
+        """Apply a replica's or job store's answer about a stream."""
         stream = progress.stream
         if stream not in self.pending:
             return
@@ -357,7 +357,7 @@ class Ledger:
         self.clear_failed(stream, ranges)
 
     def confirm(self, stream: Process, ranges: Sequence[Range]) -> None:
-        """Note that a named keeper has these messages on its disk, and lists those that fail."""
+        """Note that a keeper has these messages on its disk, and lists those that fail."""
         if unfinished := self.done.missing(stream, ranges):
             self.confirmed.add(stream, unfinished)
             self.touched.add(stream, unfinished)
@@ -379,7 +379,7 @@ class Ledger:
         self.touched.add(stream, ranges)
 
     def _undeclared(self, stream: Process, ranges: Sequence[Range]) -> Sequence[Range]:
-        """Return the messages that neither this node nor a named keeper has as declared work."""
+        """Return the messages that neither this node nor a keeper has as declared work."""
         ranges = self.confirmed.missing(stream, ranges)
         return ranges if self.declared is None else self.declared.pending.missing(stream, ranges)
 
@@ -412,7 +412,7 @@ class Ledger:
     def handled_rows(self) -> SeqRanges:
         """Return as much of `done` as fits in an offer, without the dropped messages.
 
-        A replica would report those as handled, which hides their failure from other keepers.
+        A replica would report those as handled, which hides their failure from other job stores.
         """
         handled: SeqSets[Process] = SeqSets()
         for stream, ranges in self.done.rows(MAX_RANGES):
@@ -505,8 +505,8 @@ class Ledger:
     ) -> SavedLedger:
         """Return the state to store, besides `saved_sets`.
 
-        `holder` is a replica that can run the pending messages while this keeper is down. If it is
-        gone when the keeper returns, they count as taken over.
+        `holder` is a replica that can run the pending messages while this job store is down. If it
+        is gone when the job store returns, they count as taken over.
         """
         self.is_changed = False
         self.has_unsaved_failures = False
@@ -568,7 +568,7 @@ class Ledger:
         return ledger
 
     def finish_loading(self, local_epoch: int) -> None:
-        """Note that all retained messages were added. The keeper's process has this epoch."""
+        """Note that all retained messages were added. `local_epoch` is that of this process."""
         self.is_loaded = True
         self.is_changed |= bool(self.begins_at)
         self.begins_at = 0

@@ -71,7 +71,7 @@ class _Entry:
 
 @attrs.define(eq=False, repr=False)
 class NoticeTable:
-    """Holds as many descriptions as a keeper has ledgers, and as many retirements."""
+    """Holds as many descriptions as a job store has ledgers, and as many retirements."""
 
     _local_id: NodeId
     _entries: dict[bytes, _Entry] = attrs.field(factory=dict)
@@ -207,7 +207,7 @@ class NoticeTable:
                     changed_at = min(changed_at, age.changed_at)
         return Age(started_at, changed_at)
 
-    # --- keepers ----------------------------------------------------------------------------------
+    # --- job stores -------------------------------------------------------------------------------
 
     def described(self) -> Iterator[Notice]:
         """Yield the descriptions that apply to this node."""

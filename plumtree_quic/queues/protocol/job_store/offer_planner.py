@@ -1,8 +1,8 @@
-"""A keeper's side of the exchange with one durable group.
+"""A job store's side of the exchange with one durable group.
 
 queues/protocol/replica/answers.py is the other.
 
-The keeper talks to one replica at a time, its target, and follows these rules:
+The job store talks to one replica at a time, its target, and follows these rules:
 
 1. Greet a new target with what earlier replicas have done, and with the marks of those that failed.
    Greet it again if a replica that it has replaced is declared failed only later.
@@ -13,13 +13,14 @@ The keeper talks to one replica at a time, its target, and follows these rules:
    messages, for lack of a key, offer those of the others. Say which messages of an offered bundle
    are finished already.
 4. Turn to another replica if the target fails, leaves, or does not take what it was offered.
-5. Count a pending message as lost once neither the keeper, a live replica nor another keeper has
+5. Count a pending message as lost once neither this node, a live replica nor another job store has
    it. See other_keepers.py.
-6. Once the keeper's node has left, rely on those who had taken its messages over. If they stop
-   too, they hand the messages on or report them.
+6. Once this node has left, rely on those who had taken its messages over. If they stop too, they
+   hand the messages on or report them.
 7. Between these calls, tell the target of canceled jobs. See untold.py.
-8. A replica that does not name the keeper ignores its calls about other publishers' messages. Call
-   only those that do, if there are any. They share their backlog and results with the others.
+8. A replica that does not name this node as a keeper ignores its calls about other publishers'
+   messages. Call only those that do, if there are any. They share their backlog and results with
+   the others.
 """
 
 import sys
@@ -54,46 +55,47 @@ from plumtree_quic.queues.protocol.replica.sets import SeqSets, size_of
 
 POLL_INTERVAL_S = 0.25
 CALL_TIMEOUT_S = 3.0
-# While all jobs sleep at the target. A keeper that stops relies on answers within CALL_TIMEOUT_S.
+# While all jobs sleep at the target.
+# A job store that stops relies on answers within CALL_TIMEOUT_S.
 IDLE_INTERVAL_S = 2.0
 # Passes over the sleeping jobs find those that have ended early. They cover this many ranges per
 # second on average, and a stream costs as much as STREAM_RANGES.
 ASLEEP_RANGES_PER_S = 30
 STREAM_RANGES = 10
-# For the first call to a replica, which may have crashed while new ones wait for their keepers.
+# For the first call to a replica, which may have crashed while new ones wait for their job stores.
 FIRST_CALL_TIMEOUT_S = 1.0
-# While the target waits for the keeper before it starts a taken-over message.
+# While the target waits for the job store before it starts a taken-over message.
 WITNESS_INTERVAL_S = 0.01
 # A publisher's refused messages are offered again after this share of the time since the first
 # refusal, up to a limit. The replica verifies them each time.
 REFUSED_PAUSE_SHARE = 0.25
 MAX_REFUSED_PAUSE_S = 2.0
-# How long the keeper stays with a target that has not taken an offered message.
+# How long the job store stays with a target that has not taken an offered message.
 ROTATE_INTERVAL_S = 2.0
 # How long it prefers other replicas after a failed call.
 AVOID_S = 10.0
 # A loss or a problem must last this long, because a replica may be about to answer.
 SWEEP_INTERVAL_S = 5.0
 # Beyond this many pending or held ranges in a stream, messages expire even if a replica holds them.
-# Otherwise, any member could fill the keeper's memory by never finishing. A backlog of the default
-# size cannot exceed it.
+# Otherwise, any member could fill the job store's memory by never finishing. A backlog of the
+# default size cannot exceed it.
 MAX_HELD_RANGES = 262_144
-# How long the results of an expired stream are kept, for another keeper that has missed them. The
-# default `storage.retention` does the same for recent messages.
+# How long the results of an expired stream are kept, for another job store that has missed them.
+# The default `storage.retention` does the same for recent messages.
 RESULT_MEMORY_S = 300.0
 # A replica that has crashed is declared failed within this time.
 UNREACHABLE_S = 30.0
-# A keeper without pending jobs makes no calls, so `Answer.refuses_delays` must expire.
+# A job store without pending jobs makes no calls, so `Answer.refuses_delays` must expire.
 REFUSES_DELAYS_S = 10.0
 DROPPED = "a replica has dropped it"
 
 
 @structs.define(eq=False)
 class _Session:
-    """What the keeper knows about one live replica.
+    """What the job store knows about one live replica.
 
     `covered` is `held` plus the gaps in it that have no pending message, so it stays compact.
-    `refused` has what the replica was offered and has not taken, since the keeper began to stop.
+    `refused` has what the replica was offered and has not taken, since the job store began to stop.
     """
 
     node_id: NodeId
@@ -195,10 +197,10 @@ class OfferPlanner:
         seen_at: when the group last had a replica, or when the ledger was opened.
         last_heard: the replica that has most recently answered a greeting.
         uncovered_streams: as of the last sweep, the streams with pending messages that neither this
-            keeper nor a replica had.
+            job store nor a replica had.
         has_old_unconfirmed: whether the last two sweeps found the same unconfirmed pending job.
         keepers_seen_at: when the group last had a keeper with `publishers`, or the ledger opened.
-        failed_at, failed_asked_at: when a job last joined `Ledger.failed`, and when other keepers
+        failed_at, failed_asked_at: when a job last joined `Ledger.failed`, and when the keepers
             were last asked about that set.
         is_stopping: see `Offer`.
         awaits_greetings: whether one of the first replicas has yet to say which keepers it names.
@@ -228,10 +230,10 @@ class OfferPlanner:
     # The jobs that were pending when the group last had no replica, which gossip has not delivered.
     _undelivered: SeqSets[Process] = attrs.field(factory=SeqSets)
     _visit: _Visit | None = None
-    # The earlier targets that still hold back messages for this keeper. See also `introduce`.
+    # The earlier targets that still hold back messages for this job store. See also `introduce`.
     _unlifted: dict[Process, None] = attrs.field(factory=dict)
     _failing_since: float = inf
-    # What the replicas held, and the other keepers claimed, when this node left.
+    # What the replicas held, and the other job stores claimed, when this node left.
     _handed_over: list[SeqSets[Process]] = attrs.field(factory=list)
     _sweep_at: float = attrs.field(init=False)
     # As of the last sweep: the messages that nobody had, and each stream's oldest that no replica
@@ -330,7 +332,7 @@ class OfferPlanner:
 
         def is_avoided(session: _Session) -> bool:
             if is_any_leaving:
-                # While a call hangs, the keeper would miss the leaving replica's last results.
+                # While a call hangs, the job store would miss the leaving replica's last results.
                 return session.failed_at > -inf or not is_linked(session.node_id)
             return now - session.failed_at < AVOID_S
 
@@ -361,7 +363,7 @@ class OfferPlanner:
             return False  # otherwise, every publisher would connect to every group
         if ledger.pending or ledger.untold or not ledger.is_loaded or not visit.is_greeted:
             return True
-        # The target waits for this keeper until an offer has neither.
+        # The target waits for this job store until an offer has neither.
         return visit.offer is not None and bool(visit.offer.barriers or visit.offer.has_marks)
 
     def _begin(self, candidates: list[Process], now: float) -> _Visit | None:
@@ -378,7 +380,7 @@ class OfferPlanner:
             # The older ones may have crashed together.
             target = max(candidates, key=lambda process: process[1])
         else:
-            # Keepers spread over the replicas.
+            # Job stores spread over the replicas.
             by_id = {self.replicas[each].node_id: each for each in candidates}
             target = by_id[owner_of(self._local_key, by_id) or min(by_id)]
         return _Visit(target, self.replicas[target], self._newest(), now + ROTATE_INTERVAL_S)
@@ -404,7 +406,7 @@ class OfferPlanner:
         return {stream: each.highest for stream, each in self.ledger.pending.items()}
 
     def local_announcement(self) -> tuple[Process | None, MarkRanges]:
-        """Return the keeper's own process if it is a replica, and what that has announced."""
+        """Return this node's own process if it is a replica, and what that has announced."""
         for process, each in self.replicas.items():
             if process[0] == self._local_key and each.answer and not each.is_leaving:
                 return process, each.answer.announced
@@ -528,7 +530,7 @@ class OfferPlanner:
         ]
 
     def on_answer(self, offer: Offer, answer: Answer, now: float) -> None:
-        """Apply an answer, unless the keeper has turned away from that replica meanwhile."""
+        """Apply an answer, unless the job store has turned away from that replica meanwhile."""
         visit = self._visit
         if visit is None or visit.offer is not offer or visit.target not in self.replicas:
             return
@@ -651,7 +653,7 @@ class OfferPlanner:
         return POLL_INTERVAL_S
 
     def _is_idle(self, visit: _Visit) -> bool:
-        """Whether all jobs sleep at the target, which does not wait for this keeper."""
+        """Whether all jobs sleep at the target, which does not wait for this job store."""
         pending = self.ledger.pending
         if pending.awake or not pending or self.ledger.marks or visit.session.is_leaving:
             return False
@@ -747,7 +749,7 @@ class OfferPlanner:
         return sorted(finished)
 
     def skip_expired(self, available: Callable[[Process], Intervals]) -> None:
-        """Move a leaving target's barriers past the messages that the keeper no longer has.
+        """Move a leaving target's barriers past the messages that the job store no longer has.
 
         An offer would do that, but such a target takes none.
         """
@@ -765,7 +767,7 @@ class OfferPlanner:
             self._visit.put_off_since.setdefault(stream[0], now)
 
     def on_offered(self, target: Process, stream: Process, span: Range, now: float) -> None:
-        """Note that a replica was sent those of these messages that the keeper still has."""
+        """Note that a replica was sent those of these messages that the job store still has."""
         if (session := self.replicas.get(target)) is not None:
             session.offered[stream].add(*span)
             session.offered_at = now
@@ -888,13 +890,13 @@ class OfferPlanner:
         """Return the replicas that finish or report the messages that they hold.
 
         Those that have not answered after this time may have crashed. A leaving one relies on this
-        keeper, unless it knows better.
+        job store, unless it knows better.
         """
         sessions = (each for each in self.replicas.values() if each.answered_at > since)
         return [each for each in sessions if each.knows_of_stop or not each.is_leaving]
 
     def has_answered_since(self, since: float) -> bool:
-        """Whether a replica has answered after this time, and does not rely on this keeper."""
+        """Whether a replica has answered after this time, and does not rely on this job store."""
         return bool(self._staying(since))
 
     def was_asked_since(self, since: float) -> bool:
@@ -921,11 +923,11 @@ class OfferPlanner:
         return any(any(self.ledger.pending.outside(each, held)) for each in self.ledger.pending)
 
     def refused_sets(self) -> list[SeqSets[Process]]:
-        """Return the jobs that each active replica has refused since the keeper began to stop."""
+        """Return the jobs that each active replica has refused since this node began to stop."""
         return [each.refused for each in self.targets.values() if not each.is_leaving]
 
     def at_risk(self, since: float, *, claimed_since: float = inf) -> dict[Process, list[Range]]:
-        """Return the pending messages that no staying replica holds, and no keeper has claimed."""
+        """Return the pending jobs that no staying replica holds, and no job store has claimed."""
         held = self._taken_over(since, claimed_since)
         return {
             stream: ranges

@@ -1,9 +1,9 @@
-"""What the other keepers of a group retain. A message that one of them has is not lost yet.
+"""What the other job stores of a group retain. A message that one of them has is not lost yet.
 
-A keeper claims only the messages that it retains itself and has as pending, so it reports them if
-it loses them. The asking keeper keeps them pending too, and reports them once the claim ends.
+A job store claims only the messages that it retains itself and has as pending, so it reports them
+if it loses them. The asking job store keeps them pending too, and reports them once the claim ends.
 
-A report is false only if the keeper that has the message is unreachable or predates wire version
+A report is false only if the job store that has the message is unreachable or predates wire version
 1.5, or if a replica handled the message just before it stopped.
 """
 
@@ -19,26 +19,26 @@ from plumtree_quic.messages.job_stores import MAX_RANGES, Inquiry, Progress
 from plumtree_quic.queues.protocol.job_store.ledger import Ledger
 from plumtree_quic.queues.protocol.replica.sets import SeqSets
 
-# How long a claim outlasts its keeper's last answer. This covers a restart.
+# How long a claim outlasts its job store's last answer. This covers a restart.
 CLAIM_TIMEOUT_S = 30.0
 
 
 @attrs.define(eq=False, repr=False)
 class OtherKeepers:
-    """The latest claim of each keeper, and when that keeper was asked for it."""
+    """The latest claim of each job store, and when it was asked for it."""
 
     _claims: dict[NodeId, tuple[float, SeqSets[Process]]] = attrs.field(factory=dict)
 
     def on_claim(self, keeper: NodeId, held: SeqSets[Process], asked_at: float) -> None:
-        """Replace a keeper's claim."""
+        """Replace a job store's claim."""
         self._claims[keeper] = asked_at, held
 
     def asked_at(self, keeper: NodeId) -> float:
-        """Return when a keeper was last asked, and has answered."""
+        """Return when a job store was last asked, and has answered."""
         return self._claims[keeper][0] if keeper in self._claims else -inf
 
     def has_answered_since(self, since: float) -> bool:
-        """Whether a keeper has answered a question from this time or later."""
+        """Whether a job store has answered a question from this time or later."""
         return bool(self.claims(since))
 
     def claims(self, since: float = -inf) -> list[SeqSets[Process]]:
@@ -59,7 +59,7 @@ def answer_inquiry(
 ) -> Iterator[Progress]:
     """Yield the answer to each question.
 
-    The functions return what this keeper could still offer, and what it would confirm.
+    The functions return what this job store could still offer, and what it would confirm.
     """
     max_ranges = MAX_RANGES // max(1, len(inquiry.questions))
     for stream, first, last in inquiry.questions:

@@ -1,8 +1,8 @@
-"""A keeper's pending jobs, and which of them sleep. See queues/protocol/replica/sleepers.py.
+"""A job store's pending jobs, and which of them sleep. See queues/protocol/replica/sleepers.py.
 
 A sleeping job is kept like any other, but it is no backlog: it raises no alarm, is rarely asked
-about, and cannot have crashed a replica. The times are not stored. A keeper reads those of delayed
-jobs from their headers, and hears those of retries from the replicas.
+about, and cannot have crashed a replica. The times are not stored. A job store reads those of
+delayed jobs from their headers, and hears those of retries from the replicas.
 """
 
 import heapq

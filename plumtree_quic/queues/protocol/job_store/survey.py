@@ -1,11 +1,11 @@
-"""Limits how much of a fragmented backlog a keeper asks about in each pass.
+"""Limits how much of a fragmented backlog a job store asks about in each pass.
 
 An answer covers a few hundred ranges, so asking about everything four times a second would cost
 time in proportion to the backlog. A pass therefore begins at the oldest pending message, goes on
 for as long as the answers have news, and always includes the messages that are new or were just
 offered. Of the rest, it covers only a few pages, and the next pass resumes after those.
 
-If all replicas crash, the jobs whose results the keeper has not read run again. It reads about
+If all replicas crash, the jobs whose results the job store has not read run again. It reads about
 3,000 ranges per second, and during a backlog transfer, it gets results only once per page.
 """
 

@@ -1,4 +1,4 @@
-"""A replica's side of the exchange with keepers.
+"""A replica's side of the exchange with job stores.
 
 See queues/protocol/job_store/offer_planner.py for theirs.
 """
@@ -28,9 +28,9 @@ from plumtree_quic.queues.protocol.replica.sets import SeqSets, size_of
 from plumtree_quic.queues.protocol.replica.sleepers import REFUSE_SHARE
 from plumtree_quic.rates import TokenBucket
 
-# Several keepers can be told of the same room, so their bundles are refused beyond this share.
+# Several job stores can be told of the same room, so their bundles are refused beyond this share.
 FULL_SHARE = 0.75
-# Limits the memory that the keepers of one identity can fill, in ranges.
+# Limits the memory that the job stores of one identity can fill, in ranges.
 RANGES_PER_S = 1.0
 RANGES_BURST = 100_000.0
 STREAM_COST = 10
@@ -41,7 +41,7 @@ MAX_MARKS = 256
 
 
 def restrict(offer: Offer, may_speak_for: Callable[[Process], bool]) -> Offer:
-    """Return an offer without what it says about the streams that its keeper does not keep."""
+    """Return an offer without what it says about the streams that its sender does not keep."""
     return attrs.evolve(
         offer,
         questions=tuple(each for each in offer.questions if may_speak_for(each.stream)),
@@ -72,7 +72,7 @@ class Answers:
     def apply(
         self, keeper: NodeId, offer: Offer, now: float, spans: SeqSets[Process] | None = None
     ) -> bool:
-        """Apply what the keeper knows. Return whether there is room for its bundles."""
+        """Apply what the job store knows. Return whether there is room for its bundles."""
         replica = self._replica
         replica.witnesses.on_offer(keeper, offer.confirms, now, has_marks=offer.has_marks)
         replica.set_barriers(keeper, offer.barriers, now)
@@ -87,7 +87,7 @@ class Answers:
         return replica.room(self._share_for(keeper, offer, FULL_SHARE)) > 0 and not is_overdrawn
 
     def _share_for(self, keeper: NodeId, offer: Offer, usual_share: float) -> float:
-        """A keeper that stops, or may evict its jobs, cannot wait for the backlog to shrink."""
+        """A job store that stops, or may evict its jobs, cannot wait for the backlog to shrink."""
         may_evict = self._replica.is_overflowing and not self._has_declared(keeper)
         return 1.0 if offer.is_stopping or may_evict else usual_share
 
@@ -112,7 +112,7 @@ class Answers:
         )
 
     def charge(self, keeper: NodeId, cost: float, now: float) -> None:
-        """Note by how much a keeper's bundles have changed the `footprint`."""
+        """Note by how much a job store's bundles have changed the `footprint`."""
         self._budget(keeper, now).spend(max(0.0, cost), now)
 
     def _budget(self, keeper: NodeId, now: float) -> TokenBucket:
@@ -201,7 +201,7 @@ class Answers:
         )
 
     def _idle_s(self, offer: Offer, now: float) -> int | None:
-        """A job that has overtaken the keeper's, for example with another key, made no room."""
+        """A job that has overtaken the caller's, for example with another key, made no room."""
         if self._replica.last_handled is None:
             return None
         handled_at, arrived_at = self._replica.last_handled

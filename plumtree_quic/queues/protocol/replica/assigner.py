@@ -88,7 +88,7 @@ class Assigner:
             self._arrivals.extend(entries)
 
     def update_barriers(self, now: float, *, has_room: bool) -> None:
-        """Schedule the messages that no longer wait for a keeper."""
+        """Schedule the messages that no longer wait for a job store."""
         self._assign(in_publishing_order(self.barriers.update(now, has_room=has_room)))
 
     def update_reservations(self, is_waiting: Callable[[Process, int], bool], now: float) -> None:

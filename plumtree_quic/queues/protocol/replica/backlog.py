@@ -152,11 +152,11 @@ class StreamState:
     """What a replica knows about one stream; see `Report` for the sets.
 
     A stream is not shared with other replicas until it has had a message for the group.
-    `declined_count` is the number of its `Declined` items in the backlog. `asked_by` is the keeper
-    that last asked about it, and `asked_from` the oldest message that it has asked about. `lost`
-    has the hidden messages that were reported as lost. `unsaved_count` is how many of its jobs have
-    finished since a keeper last had the results, and `is_stored` whether a keeper is known to have
-    a store.
+    `declined_count` is the number of its `Declined` items in the backlog. `asked_by` is the last
+    job store that asked about it, and `asked_from` the oldest message that it has asked about.
+    `lost` has the hidden messages that were reported as lost. `unsaved_count` is how many of its
+    jobs have finished since a job store last had the results, and `is_stored` whether a job store
+    is known to have them in a message store.
     """
 
     origin: NodeId | None = None
@@ -203,7 +203,8 @@ class Backlog:
     )
     declined: list[Declined] = attrs.field(factory=list)
     ownerless: deque[Declined] = attrs.field(factory=deque)
-    # Former items of `declined` that only a keeper has. It may yet offer them to another replica.
+    # Former items of `declined` that only a job store has.
+    # It may yet offer them to another replica.
     left_to_keepers: deque[Declined] = attrs.field(factory=lambda: deque(maxlen=MAX_LEFT_ITEMS))
     hidden_until: int = 0
     asleep: Sleepers = attrs.field(factory=Sleepers)
@@ -406,7 +407,7 @@ class Backlog:
     def trim_dropped(self, max_ranges: int) -> None:
         """Bound each `dropped` set, by counting the results between its oldest ranges as dropped.
 
-        A keeper that has yet to ask about these then reports too many failures, never too few.
+        A job store that has yet to ask about these then reports too many failures, never too few.
         The oldest dead-lettered jobs count as dropped, for the same reason.
         """
         for state in self.streams.values():

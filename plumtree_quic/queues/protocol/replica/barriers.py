@@ -1,12 +1,12 @@
-"""Holds back a publisher's messages while a keeper has earlier ones to send.
+"""Holds back a publisher's messages while a job store has earlier ones to send.
 
 A barrier applies to one publisher, and its messages wait outside the schedule. Other publishers'
 messages wait only while the barrier is fresh (see reservations.py), or while the group starts or
 stops (rule 8 in replica.py). A replica also sets barriers for itself, at the messages that FIFO
 order holds back, and for a joining replica (see horizon.py).
 
-A message that a full backlog has left to its keeper is overtaken by its own publisher's later ones
-only in these cases:
+A message that a full backlog has left to its job store is overtaken by its own publisher's later
+ones only in these cases:
 
 - Nobody offers it for BARRIER_TIMEOUT_S, although there is room.
 - The later ones clog the backlog first (rule 10 in replica.py).
@@ -24,22 +24,22 @@ from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages.groups import MAX_REPORT_RANGES, Positions, Process
 from plumtree_quic.queues.protocol.replica.backlog import Backlog, Declined, Entry, Parcel
 
-# Long enough for a keeper to notice that its replica has failed, and to turn to another.
+# Long enough for a job store to notice that its replica has failed, and to turn to another.
 BARRIER_TIMEOUT_S = 6.0
-# How long a replica waits for declined messages that are behind a barrier. A keeper sets
+# How long a replica waits for declined messages that are behind a barrier. A job store sets
 # one for a moment whenever it turns to a replica, but must not hold up other publishers for long.
 MAX_DECLINED_WAIT_S = 2.0
 # The rate at which that allowance returns while no barrier is in the way.
 DECLINED_WAIT_REFILL = 0.1
 # How long a barrier is fresh after it was set or moved. This outlasts a call that times out.
 FRESH_S = 5.0
-# A keeper that is sending its messages moves its barrier within a few round trips.
+# A job store that is sending its messages moves its barrier within a few round trips.
 MOVING_S = 2.0
 
 
 @attrs.define(eq=False, repr=False)
 class Barriers:
-    """The barriers from keepers, by their ID, and those that other replicas pass on, by process."""
+    """The barriers from job stores, by ID, and those that other replicas pass on, by process."""
 
     _by_source: dict[NodeId | Process, tuple[float, Positions]] = attrs.field(factory=dict)
     # For each publisher, the (epoch, sequence number) of the first message that must wait.
@@ -74,7 +74,7 @@ class Barriers:
         return has_changed
 
     def to_pass_on(self, own: Positions) -> Positions:
-        """Return the keepers' barriers together with these, for another replica."""
+        """Return the job stores' barriers together with these, for another replica."""
         if not (self._by_source or own):
             return ()
         sources = self._by_source.items()
@@ -104,7 +104,7 @@ class Barriers:
         return sum(len(each.entries) for each in parcels), sum(each.size for each in parcels)
 
     def is_moving(self, now: float) -> bool:
-        """Whether a keeper is making progress."""
+        """Whether a job store is making progress."""
         return any(now < until - FRESH_S + MOVING_S for until in self.fresh_until.values())
 
     def may_wait_for(self, declined: Declined | None, now: float) -> bool:

@@ -1,7 +1,7 @@
 """Hand-over: when a leaving replica may stop, and what is lost if it does (rule 4 in replica.py).
 
 Invariant: whenever a leaving replica stops, each message that it was responsible for is done, held
-by a remaining replica, retained by a keeper, or counted as lost.
+by a remaining replica, retained by a job store, or counted as lost.
 
 A replica is responsible for the messages that arrived before a cutoff. That is when it began to
 leave, and moves forward when its subscription closes, or a joining replica may have missed some
@@ -36,7 +36,7 @@ from plumtree_quic.queues.protocol.replica.holders import unheld_entries
 from plumtree_quic.queues.protocol.replica.members import InTransit, IsKept
 from plumtree_quic.queues.protocol.replica.peer import PeerReplica
 
-# How long the last replicas of a durable group stay, so that keepers ask for their last results.
+# How long the last replicas of a durable group stay, so that job stores ask for their last results.
 LINGER_S = 0.75
 
 

@@ -17,7 +17,8 @@ LIFETIME_PER_JOB_S = 1e-4
 class Hold:
     """One pass over the backlog and its later arrivals, in publishing order.
 
-    It does not notice that jobs finish, or that their keepers change. Replace it when it expires.
+    It does not notice that jobs finish, or that their job stores change. Replace it when it
+    expires.
     """
 
     ahead: Sequence[Version]

@@ -54,7 +54,7 @@ def settle_declined(
 
 
 def requeue_declined(backlog: Backlog, holder: PeerReplica) -> None:
-    """Wait again for the declined messages that a keeper has passed to `holder`."""
+    """Wait again for the declined messages that a job store has passed to `holder`."""
     items = list(backlog.left_to_keepers)
     backlog.left_to_keepers.clear()
     for item in items:

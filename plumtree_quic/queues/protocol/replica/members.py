@@ -42,7 +42,7 @@ class IsKept(Protocol):
     """See `Offers.is_kept`."""
 
     def __call__(self, stream: Process, since: tuple[int, int] | None = None) -> bool:
-        """Whether a keeper offers a stream's messages again, or reports their loss."""
+        """Whether a job store offers a stream's messages again, or reports their loss."""
 
 
 class InTransit(NamedTuple):

@@ -17,7 +17,7 @@ PAGE_BYTES = 40_000
 MAX_PAGE_BYTES = MAX_BUILTIN_BYTES - 160_000
 # On a shorter path, small pages reach several MB/s, and do not delay the node's other traffic.
 LONG_PATH_RTT_S = 0.005
-# A page should take TARGET_S plus TARGET_ROUND_TRIPS, because the next page, and a keeper's next
+# A page should take TARGET_S plus TARGET_ROUND_TRIPS, because the next page, and a job store's next
 # poll, wait for it. MAX_TARGET_S is half of the shortest timeout for a call with bundles.
 TARGET_S = 0.2
 TARGET_ROUND_TRIPS = 3

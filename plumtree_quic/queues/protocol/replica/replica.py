@@ -13,7 +13,7 @@ Replicas send each other reports, and follow these rules:
    horizon.py and spares.py.
 3. Forward a message to each replica that lacks it. If you cannot decrypt or accept a forwarded
    message, decline it for good. You do not know its key, so start no later message until it is
-   done. If no replica or keeper holds it any longer, report it as lost. If you take a declined
+   done. If no replica or job store holds it any longer, report it as lost. If you take a declined
    message, first wait for the earlier ones of its key. If a barrier holds it back for long, the
    others promise not to start declined messages in their current views, and the decliner goes on.
 4. To leave, announce it, finish the running calls, and give back those that fail. Stay until a
@@ -25,23 +25,25 @@ Replicas send each other reports, and follow these rules:
    announced again and runs alone, while the node's other groups pause too (isolation.py). If you
    fail while it is announced as running alone, it is poison, and is not started again.
 7. After the process was stalled, begin a new view.
-8. In a durable group, give keepers RECOVERY_S to call before you start, unless another replica is
-   already working, or the group has never run. If their barriers are still moving then, wait until
-   MAX_RECOVERY_S. Start no message behind a keeper's barrier. Pass on barriers, and lift them only
-   once you have forwarded the earlier messages. If all replicas are leaving, start nothing while
-   there is a barrier, unless messages would be lost. A keeper with marks counts in rule 6.
+8. In a durable group, give job stores RECOVERY_S to call before you start, unless another replica
+   is already working, or the group has never run. If their barriers are still moving then, wait
+   until MAX_RECOVERY_S. Start no message behind a job store's barrier. Pass on barriers, and lift
+   them only once you have forwarded the earlier messages. If all replicas are leaving, start
+   nothing while there is a barrier, unless messages would be lost. A job store with marks counts in
+   rule 6.
 9. While a message waits for a process's earlier ones or behind a fresh barrier, start no later
    message with its key, for a few seconds at most. See reservations.py.
 10. When a durable group's backlog is nearly full, ignore the gossip of the streams that a live
     publisher or keeper has declared. It offers those messages from its outbox, as there is room.
     Other outboxes can evict jobs, so ignore their gossip only if it does not fit. The same goes
-    for forwarded messages. Set a barrier at the first that is missing, since a keeper learns of
+    for forwarded messages. Set a barrier at the first that is missing, since a job store learns of
     that only later. Let gossip fill only RESUME_SHARE behind it. If over CLOGGED_SHARE waits behind
     barriers all the same, the backlog is clogged: ignore them. While you join, the jobs that an
     outbox has must not displace those that only replicas have, so exceed the limits if necessary.
 11. Ignore the gossip of declared jobs from before you started, unless their publisher is still
-    running. Keepers offer those that are owed. If the group names keepers, hold the other such jobs
-    until one has said which are finished. See queues/replica/history.py, skipped.py and held.py.
+    running. Job stores offer those that are owed. If the group names keepers, hold the other such
+    jobs until one has said which are finished. See queues/replica/history.py, skipped.py and
+    held.py.
 12. In a group without keys, lend waiting messages to replicas with free slots if yours are taken.
     A borrower claims a message at once or never, and then reports it like its own. See loans.py.
 13. In a durable group, leave the jobs to a version with other topics while that has the turn. Apply
@@ -85,17 +87,17 @@ Rule  The job waits for         Until                                    At most
 4, 8  a replica that stays      one starts                               no limit
 5     its failed owner          it restarts or is declared dead          SILENCE_S
 6     its announcement          the replicas have it                     SILENCE_S of silence
-6, 8  its announcement          the keepers with marks have it           witnesses.MAX_WAIT_S
+6, 8  its announcement          the job stores with marks have it        witnesses.MAX_WAIT_S
 6     a suspect                 the suspect ends                         isolation.patience_s
 6     its turn as a suspect     other calls end                          see isolation.py
-8     keepers to call           RECOVERY_S has passed, and none sends    MAX_RECOVERY_S
+8     job stores to call        RECOVERY_S has passed, and none sends    MAX_RECOVERY_S
 8     a barrier                 the earlier jobs arrive                  BARRIER_TIMEOUT_S idle
 9     a reserved key            the earlier message is released          2 * MAX_RESERVATION_S
 10    room                      the backlog is below ROOM_SHARE          the backlog's calls
 10    a deferred predecessor    it arrives, or the backlog is clogged    BARRIER_TIMEOUT_S of room
-11    a keeper                  one offers it                            no limit
-11    its skipped predecessors  a keeper sends or clears them            BARRIER_TIMEOUT_S
-11    a named keeper            one has sent its results                 held.MAX_HOLD_S
+11    a job store               one offers it                            no limit
+11    its skipped predecessors  a job store sends or clears them         BARRIER_TIMEOUT_S
+11    a keeper                  one has sent its results                 held.MAX_HOLD_S
 12    a borrower                it answers the loan                      SILENCE_S of silence
 13    another version           its last replica has stopped             no limit
 14    its time                  this replica's wall clock reaches it     the delay, or an hour
@@ -161,8 +163,8 @@ STALL_S = 3.0
 SILENCE_S = 30.0
 # A declined message stops waiting for its turn if its decliner and its holder both stall this long.
 DEADLOCK_S = 5.0
-# How long the first replicas of a durable group wait for keepers; see rule 8. The named keepers'
-# calls cannot end this wait: any publisher may be the only one to know that their jobs are done.
+# How long the first replicas of a durable group wait for job stores; see rule 8. The keepers' calls
+# cannot end this wait: any publisher may be the only one to know that their jobs are done.
 RECOVERY_S = 2.0
 # Different publishers' messages can be put in order only once all have arrived.
 MAX_RECOVERY_S = 8.0
@@ -174,16 +176,16 @@ KEY_ORDER_S = 0.5
 # for as long as any other group.
 MAX_OLD_STREAMS = 5_000
 MAX_IDLE_STREAMS = 50_000
-# Keepers fill only this share of the backlog, which leaves space for new messages.
+# Job stores fill only this share of the backlog, which leaves space for new messages.
 ROOM_SHARE = 0.5
 # Rule 10 begins at the first share, which leaves space for what other replicas forward. It ends at
-# the second, which the backlog reaches only once the keepers have caught up.
+# the second, which the backlog reaches only once the job stores have caught up.
 DEFER_SHARE = 0.9
 RESUME_SHARE = 0.25
-# If more than this waits behind barriers, keepers have too little room to send the earlier jobs.
+# If more than this waits behind barriers, job stores have too little room to send the earlier jobs.
 CLOGGED_SHARE = (RESUME_SHARE + ROOM_SHARE) / 2
 # For each stream of a plain group. A durable one lists as many as its backlog can have, because it
-# may finish all of that while a keeper is away.
+# may finish all of that while a job store is away.
 MAX_DROPPED_RANGES = 8_192
 
 _delivered_counter_of = attrgetter("delivered_counter")
@@ -202,12 +204,12 @@ class Replica:
         is_keyed: whether messages can share a key.
         is_fifo: whether each publisher's messages must start in order.
         arrivals: None if messages are never in transit.
-        is_durable: whether the group has keepers.
-        is_kept: whether a keeper offers a stream's messages again, or reports their loss.
+        is_durable: whether job stores hold the group's jobs.
+        is_kept: whether a job store offers a stream's messages again, or reports their loss.
         isolation: shared by all groups of the node.
         is_in_outbox: whether a live publisher or keeper holds a stream's jobs until there is room.
         is_declared: whether that publisher or keeper has declared the group.
-        has_history: whether keepers can have jobs or results from before this replica.
+        has_history: whether job stores can have jobs or results from before this replica.
         outlives_publisher: whether a stream's messages are still kept if its publisher stops.
         on_drop: receives each message that is dropped from the backlog, and the reason. The message
             is still asleep if it was before.
@@ -220,7 +222,7 @@ class Replica:
     Attributes:
         counts: the messages that were "handled", "taken_over", "lent" and "borrowed" here, and the
             dropped ones by reason: "overflow", "poison", "abandoned" or "declined".
-        is_recovering: whether it still waits for keepers to call.
+        is_recovering: whether it still waits for job stores to call.
         is_ready: whether the first view was confirmed.
         is_standby: whether the group is full, so that this replica does nothing.
         blocked_since: since when work has waited for a declined message, or inf.
@@ -281,7 +283,7 @@ class Replica:
     # By how much the backlog may exceed its limits, until it first fits after joining (rule 10).
     _extra_count: int = 0
     _extra_bytes: int = 0
-    # The first and last deferred message still awaited, and since when a keeper could send them.
+    # The first and last deferred message still awaited, and since when a job store could send them.
     _deferred: dict[Process, tuple[int, int, float]] = attrs.field(factory=dict)
     _active_at: float = inf
     _progress_at: float = -inf
@@ -394,7 +396,7 @@ class Replica:
 
     @property
     def is_working(self) -> bool:
-        """Whether it waits neither for keepers nor for another version."""
+        """Whether it waits neither for job stores nor for another version."""
         return not (self.is_recovering or self.is_holding)
 
     @property
@@ -476,7 +478,7 @@ class Replica:
         return (each for each in parcels if self.needs(each.stream, each.first, each.last))
 
     def defer(self, parcel: Parcel, now: float) -> bool:
-        """Return whether a parcel from gossip is left to its keeper. If not, call `receive`."""
+        """Return whether a parcel from gossip is left to its job store. If not, call `receive`."""
         stream = parcel.stream
         is_too_late = self.is_leaving and self._handover.is_too_late(parcel, self.active_peers())
         if is_too_late and self._is_in_outbox(stream) and not self._outlives_publisher(stream):
@@ -589,7 +591,7 @@ class Replica:
                     self._assigner.reservations.add(entry, expires_at)
 
     def _is_waiting(self, stream: Process, seq: int) -> bool:
-        # Without keepers, the last replicas would lose what they have not started in time.
+        # Without job stores, the last replicas would lose what they have not started in time.
         if self.is_leaving and (not self._is_durable or self._are_own_messages_at_risk()):
             return False
         # A wait for room reserves no key, which would hold up the jobs that must make that room.
@@ -607,7 +609,7 @@ class Replica:
     ) -> set[MemberKey]:
         """Keep forwarded and offered messages from overtaking those that are in transit here.
 
-        A new replica or a keeper can send a publisher's later messages without its earlier ones,
+        A new replica or a job store can send a publisher's later messages without its earlier ones,
         which are incomplete, held back for FIFO order, deferred or `awaited`. Returns the
         publishers that are held up. While there are any, call this at each `advance`.
         """
@@ -733,7 +735,7 @@ class Replica:
         return is_all_kept and not self._are_own_messages_at_risk()
 
     def _are_own_messages_at_risk(self) -> bool:
-        """Whether the replicas have published messages whose only keepers stop with them."""
+        """Whether the replicas have published messages whose only job stores stop with them."""
         streams = self.backlog.streams
         return self.is_group_stopping and any(
             each in streams and streams[each].parcels.held and not self._outlives_publisher(each)
@@ -741,7 +743,10 @@ class Replica:
         )
 
     def leaves_backlog_to_keepers(self, now: float) -> bool:
-        """Whether a lasting barrier has ended the work. Keepers send a leaving replica nothing."""
+        """Whether a lasting barrier has ended the work.
+
+        Job stores send nothing to a leaving replica.
+        """
         barriers = self._assigner.barriers
         return bool(barriers.active) and not barriers.is_moving(now) and self._may_leave_backlog()
 
@@ -919,7 +924,7 @@ class Replica:
             self._schedule.requeue(entry)
         self._retries.tell(entry, self.active_peers())
 
-    # --- keepers (see answers.py) -----------------------------------------------------------------
+    # --- job stores (see answers.py) --------------------------------------------------------------
 
     def room(self, share: float, added_bytes: int = 0) -> int:
         """Return how many messages may be added before this share of the backlog is used.
@@ -943,10 +948,10 @@ class Replica:
                 peer.unsent_done[stream].add(first, last)
 
     def set_barriers(self, keeper: NodeId, barriers: Positions, now: float) -> None:
-        """Replace a keeper's barriers. Without keys, there is no order to preserve."""
+        """Replace a job store's barriers. Without keys, there is no order to preserve."""
         if not self._is_keyed:
             return
-        # A replica that has left can no longer lift the barriers that it passed on for this keeper.
+        # A replica that has left can no longer lift the barriers that it passed on for this caller.
         has_changed = self._assigner.barriers.supersede(member_key(keeper), self._members.has_left)
         has_changed |= self._assigner.barriers.set(keeper, barriers, now)
         if has_changed:
@@ -963,7 +968,7 @@ class Replica:
         self._update_reservations(now)
 
     def _has_room_to_wait(self) -> bool:
-        """Whether barriers apply. Keepers get room again as the jobs before them finish.
+        """Whether barriers apply. Job stores get room again as the jobs before them finish.
 
         Unless gossip is deferred anyway, one slow key must not hold up its publisher's new jobs.
         """
@@ -981,14 +986,14 @@ class Replica:
 
     def _check_recovery(self, now: float) -> None:
         peers = self.active_peers()
-        # While a replica that has crashed is still a member, keepers may be calling that one.
+        # While a replica that has crashed is still a member, job stores may be calling that one.
         if self._is_confirmed(peers):
             wait_s = RECOVERY_S if self._has_history() else 0.0
             self._recovered_at = min(self._recovered_at, now + wait_s)
             working = [peer for peer in peers if peer.latest and not peer.latest.is_recovering]
             if working:
                 self._recovered_at = now
-            # Keepers send nothing to a leaving replica, so it may lack part of the backlog.
+            # Job stores send nothing to a leaving replica, so it may lack part of the backlog.
             if self._recovery_began_at is None and all(peer.is_leaving for peer in working):
                 self._recovery_began_at = now
         if now < self._recovered_at:
@@ -1103,7 +1108,7 @@ class Replica:
             is_known = all(each.takes_spares for each in others if each.latest)
             if is_known and (peer.stranded or self.spares):
                 self._take_over_stranded(process, peer, others, now)
-            # Keepers, and a replica that has left, report their own losses.
+            # Job stores, and a replica that has left, report their own losses.
             if not (self._is_durable or self._members.has_left(process)):
                 self.counts["declined"] += count_lost_hidden(self.backlog, peer, others)
             for mark, seqs in failures.marks_for(process, peer, self.backlog, loans).items():
@@ -1355,7 +1360,7 @@ class Replica:
             stop_rank=self._handover.stop_rank,
             takes_spares=True,
             stranded=peer.own_stranded,
-            # Without room here, the keeper sends nothing and would never lift them.
+            # Without room here, the job store sends nothing and would never lift them.
             barriers=self._assigner.barriers.to_pass_on(barriers) if has_room else (),
             **terms._asdict(),
         )

@@ -1,9 +1,9 @@
 """Keeps other publishers' messages from overtaking one that is briefly held back.
 
-FIFO order holds back the first messages of a process while it looks for earlier ones, and a keeper
-sets a barrier whenever it turns to a replica. Meanwhile, each of these messages reserves its key:
-later messages with that key wait outside the schedule, and then enter it in publishing order.
-Reservations expire, so that one publisher's lost message cannot delay the others for long.
+FIFO order holds back the first messages of a process while it looks for earlier ones, and a
+job store sets a barrier whenever it turns to a replica. Meanwhile, each of these messages reserves
+its key: later messages with that key wait outside the schedule, and then enter it in publishing
+order. Reservations expire, so that one publisher's lost message cannot delay the others for long.
 """
 
 import heapq

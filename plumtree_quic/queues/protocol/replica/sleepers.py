@@ -2,7 +2,7 @@
 
 Such a job is asleep (rule 14). It stays in every backlog and outbox, but has neither a slot nor its
 key, and no report lists it. Each replica wakes it by its own wall clock, and rule 1 decides who
-runs it, so replicas and keepers need not agree on the time.
+runs it, so replicas and job stores need not agree on the time.
 """
 
 import heapq
@@ -45,7 +45,8 @@ class Sleepers:
     Attributes:
         entries: the jobs, and the parcel of each.
         size: the size of those parcels. One job keeps its whole parcel in memory.
-        retrying: the jobs that have failed before. Keepers cannot read their times from a header.
+        retrying: the jobs that have failed before. Job stores cannot read their times from a
+            header.
     """
 
     entries: dict[Entry, Parcel] = attrs.field(factory=dict)

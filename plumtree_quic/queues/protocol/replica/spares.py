@@ -5,7 +5,7 @@ replica. That one lists them as stranded, and sends a spare of each that waits o
 FIFO order. A spare is not even decoded unless its sender is gone.
 
 If a replica crashes while FIFO order holds back messages behind a missing one, a new replica can
-start those first, unless their publisher or a keeper has them in a store.
+start those first, unless their publisher or a keeper has them in a message store.
 """
 
 from collections.abc import Callable, Sequence
@@ -81,7 +81,7 @@ def offer(peer: PeerReplica, backlog: Backlog, arrivals: Arrivals) -> None:
         if has_jobs and peer.has_missed(stream, first) and not backlog.has_received(stream, first):
             # The peer fetches a large message by itself, unless it has missed even the last chunk.
             stranded[stream].add(last if each.is_incomplete else first, last)
-            # A keeper with a store offers these again, in order.
+            # A job store offers these again, in order, if it has them in a message store.
             is_stored = each.is_declared or backlog.streams[stream].is_stored
             if each.parcel and peer.node_id and not is_stored:
                 peer.forwarder.add_spare(each.parcel, peer.node_id)

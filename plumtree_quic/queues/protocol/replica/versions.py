@@ -1,7 +1,7 @@
 """The versions of a durable group: its replicas with other topics, or with or without a key.
 
 Versions cannot share work, so of those that have a topic in common, only one works at a time. Each
-replica polls one replica of every such version, as a keeper would, and follows these rules:
+replica polls one replica of every such version, as a job store would, and follows these rules:
 
 1. Wait for a version that is working. If neither works, the one with the oldest process has the
    turn. If both do, after a partition or a stall, the one with more replicas has it, or else the

@@ -1,10 +1,11 @@
-"""Makes a replica announce taken-over messages to keepers, as it does to other replicas.
+"""Makes a replica announce taken-over messages to job stores, as it does to other replicas.
 
-If all replicas crash, only keepers can remember which message may be the cause. Any member can be
-a keeper, so each identity has a small allowance for the whole life of the replica.
+If all replicas crash, only job stores can remember which message may be the cause. Any member can
+be a job store, so each identity has a small allowance for the whole life of the replica.
 
-A replica cannot call a keeper, so it asks its witnesses to poll quickly while work depends on them.
-Otherwise, they poll at their usual rate, and the wait for their next poll is not charged to them.
+A replica cannot call a job store, so it asks its witnesses to poll quickly while work depends on
+them. Otherwise, they poll at their usual rate, and the wait for their next poll is not charged to
+them.
 """
 
 from collections import Counter, defaultdict
@@ -14,20 +15,20 @@ import attrs
 
 from plumtree_quic.ids import NodeId
 
-# How long, in total, the replica waits for the keepers of one identity.
+# How long, in total, the replica waits for the job stores of one identity.
 MAX_WAIT_S = 2.0
 # Witnesses poll quickly for this long after work has waited for them.
 ACTIVE_S = 2.0
-# A keeper's usual polling interval. With ACTIVE_S, it limits the uncharged delay to a ninth.
+# A job store's usual polling interval. With ACTIVE_S, it limits the uncharged delay to a ninth.
 GRACE_S = 0.25
 
 
 @attrs.define(eq=False, repr=False)
 class Witnesses:
-    """The keepers that have marks.
+    """The job stores that have marks.
 
     Attributes:
-        suspect_counts: how many suspects the keepers of each identity have named.
+        suspect_counts: how many suspects the job stores of each identity have named.
     """
 
     suspect_counts: Counter[NodeId] = attrs.field(factory=Counter)
@@ -47,7 +48,7 @@ class Witnesses:
         return now < self._needed_at + ACTIVE_S
 
     def on_offer(self, keeper: NodeId, counter: int, now: float, *, has_marks: bool) -> None:
-        """Note that a keeper has received the answers up to `counter`."""
+        """Note that a job store has received the answers up to `counter`."""
         self._remove(keeper, now)
         if has_marks and self._waited_s[keeper.identity] < MAX_WAIT_S:
             self._confirmed[keeper] = counter
@@ -58,7 +59,7 @@ class Witnesses:
             self._waited_s[keeper.identity] += max(0.0, now - self._waiting_since.pop(keeper))
 
     def delivered_counter(self, now: float) -> float:
-        """Return the newest announcement that all have received, and give up on slow keepers."""
+        """Return the newest announcement that all have received, and give up on slow job stores."""
         for keeper in [each for each in self._waiting_since if self._deadline_of(each) <= now]:
             self._remove(keeper, now)
         return min(self._confirmed.values(), default=inf)
