@@ -189,7 +189,7 @@ async def test_id_that_fits_two_publishers_needs_the_full_node_id():
         twin = MessageId(NodeId(genuine.origin.replace("/node/", "/eu/")), genuine.epoch, 1)
         assert await keeper.cancel_pending("g", [twin]) == 0
         # Now the keeper has a job of that publisher too.
-        archive = keeper._keeper("g").indexer.reader
+        archive = keeper._job_store("g").indexer.reader
         stream = (b"x" * 16, twin.epoch)
         record_of(keeper).adopt(stream, [(1, 1)], [(1, 1)], ())
         origin_of = archive.origin_of

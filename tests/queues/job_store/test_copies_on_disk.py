@@ -73,13 +73,13 @@ async def test_corrected_keeper_copies_the_jobs_that_it_saw_under_a_mistyped_top
     mistyped = await site.keeper("b", keeper, keep_for=KEEP_FOR.replace(TOPIC, "pay.ue"))
     web = await site.web(keeper, mistyped)
     await publish(web, JOBS, copies=1)
-    await until(lambda: mistyped._keeper(GROUP).directory.declared[GROUP].seen)
+    await until(lambda: mistyped._job_store(GROUP).directory.declared[GROUP].seen)
     await web.shutdown()
     await mistyped.shutdown()
     with monkeypatch.context() as patch:
         patch.setattr(JobIndexer, "load", lambda _: asyncio.Event().wait())
         interrupted = await site.keeper("b")
-        await interrupted._keeper(GROUP).save_now()
+        await interrupted._job_store(GROUP).save_now()
         shutil.copytree(
             site.disk("b"), site.disk("crashed"), ignore=shutil.ignore_patterns("*.sock")
         )

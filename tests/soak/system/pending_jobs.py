@@ -113,7 +113,7 @@ class Canceler:
 
         A listing would not do, because more jobs can arrive while it reads the store.
         """
-        keeper = self._node(process)._keeper(GROUP)
+        keeper = self._node(process)._job_store(GROUP)
         pending = (await keeper.jobs.group(GROUP)).pending()
         jobs = [
             sent
