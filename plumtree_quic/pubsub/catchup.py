@@ -137,7 +137,7 @@ class CatchUp:
     keyless: KeylessOffsets = attrs.field(init=False, factory=KeylessOffsets)
     _overdue: OverdueStore | None = attrs.field(init=False)
     # The same store, if it keeps this subscription's unacknowledged messages.
-    _keeper: OverdueStore | None = attrs.field(init=False)
+    _keeping_store: OverdueStore | None = attrs.field(init=False)
     # The unacknowledged offsets that were skipped as harmless, in case a loss follows.
     _skipped_count: int = 0
     # After such a skip, and until an ordered subscription is live: each stream's highest seq read.
@@ -154,8 +154,8 @@ class CatchUp:
         cursor = self._cursor
         self.next_offset = cursor.next_offset
         overdue = self._overdue = with_overdue(self._store)
-        self._keeper = overdue if overdue and cursor.name in overdue.interests else None
-        self.unacked = Unacked(self._store, self._keeper, cursor.name)
+        self._keeping_store = overdue if overdue and cursor.name in overdue.interests else None
+        self.unacked = Unacked(self._store, self._keeping_store, cursor.name)
         self._first_live_offset = self._source.live_offset
         # When replaying from `since_ms`, offsets missing before the first message are not a loss.
         self._reports_gaps = (
@@ -339,16 +339,16 @@ class CatchUp:
         first = self.next_offset
         self.next_offset = end_offset
         unacked = self._cursor.acked.missing(first, end_offset - 1)
-        keeper = self._keeper
+        overdue = self._keeping_store
         is_ordered = isinstance(self.subscription, OrderedSubscription)
-        if keeper and is_ordered and keeper.kept.streams() and self._read_through is None:
+        if overdue and is_ordered and overdue.kept.streams() and self._read_through is None:
             self._read_through = {}
         if not unacked:
             return
         if self.name:
             self._store.acknowledge(self.name, first, end_offset - 1)
-        if keeper is not None and end_offset <= keeper.expired_below:
-            last_lost = keeper.last_lost.get(self.name, 0)
+        if overdue is not None and end_offset <= overdue.expired_below:
+            last_lost = overdue.last_lost.get(self.name, 0)
             if not Intervals.of(unacked).covers(last_lost, last_lost):
                 if last_lost > first:
                     self._skipped_count += Intervals.of(unacked).size
@@ -397,9 +397,9 @@ class CatchUp:
         read_through[stream] = max(first - 1, bundle.last)
         if first >= bundle.first:
             return
-        assert self._keeper is not None
+        assert self._keeping_store is not None
         for expired in self._source.expired_seqs(stream, first, bundle.first - 1):
-            for low, high in self._keeper.kept.deleted(stream, *expired):
+            for low, high in self._keeping_store.kept.deleted(stream, *expired):
                 skipped = SkippedMessage[StoredBundle](*stream, low, high, DropReason.NOT_OWED, ())
                 self.subscription.on_message_dropped(stored.origin, skipped, self._source.now())
 

@@ -198,13 +198,13 @@ class Overdue:
                 needs[name] = offsets
         return needs
 
-    def keepers(self, names: Iterable[str]) -> list[str]:
+    def keeping_readers(self, names: Iterable[str]) -> list[str]:
         """Return those of these readers for which bundles become overdue."""
         return [name for name in names if name in self.interests and name != BOOKMARK_NAME]
 
     def is_unacknowledged(self, readers: Readers, first: int, last: int) -> bool:
         """Whether a reader that keeps bundles has yet to acknowledge any of these offsets."""
-        positions = (readers[name] for name in self.keepers(readers))
+        positions = (readers[name] for name in self.keeping_readers(readers))
         return any(
             last >= start and not acked.covers(max(first, start), last)
             for start, acked in positions
@@ -226,7 +226,7 @@ class Overdue:
         return self._count_lost({name: needs[name] for name in needs if name != BOOKMARK_NAME})
 
     def _admit(self, needs: Needs, readers: Readers, offsets: Range, size: int) -> bool:
-        names = self.keepers(needs)
+        names = self.keeping_readers(needs)
         first, last = offsets
         count = last - first + 1
         size += INDEX_OVERHEAD_BYTES

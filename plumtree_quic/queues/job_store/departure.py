@@ -48,14 +48,14 @@ class Departure:
         now = time.monotonic()
         since = self._began_at = min(self._began_at, now)
         are_replicas_asked = self._ask_replicas(now)
-        are_keepers_asked = [
+        are_job_stores_asked = [
             self._inquiries.ask_before_stopping(group, now)
             for group in self._directory.groups
             if not self._is_durable
             if group.is_at_risk(since, claimed_since=since)
             or (group.ledger.unsettled and group.ledger.has_keeper_with_publishers)
         ]
-        return are_replicas_asked or any(are_keepers_asked)
+        return are_replicas_asked or any(are_job_stores_asked)
 
     def is_saving_jobs(self) -> bool:
         """Whether replicas may yet take jobs that would otherwise be lost. This asks them."""

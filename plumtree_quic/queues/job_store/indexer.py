@@ -484,10 +484,10 @@ class JobIndexer:
         basis = {each: (each.ledger.shape.is_named, each.ledger.declared) for each in groups}
         for stream in self.reader.streams():
             owners = [each for each in declared if each in self._declared_for(stream)]
-            keepers = [each for each in groups if self.keeps(each.ledger, stream)]
-            for unknown in self._unknown(stream, owners, keepers) if owners or keepers else ():
+            planners = [each for each in groups if self.keeps(each.ledger, stream)]
+            for unknown in self._unknown(stream, owners, planners) if owners or planners else ():
                 async for bundles in self.reader.scan(stream, unknown):
-                    self._load_bundles(stream, bundles, owners, keepers)
+                    self._load_bundles(stream, bundles, owners, planners)
                     self.update_times()
                 await asyncio.sleep(0)
         for each in declared:
@@ -504,7 +504,7 @@ class JobIndexer:
             self.outbox.touch_all()
 
     def _unknown(
-        self, stream: Process, owners: Sequence[DeclaredGroup], keepers: Sequence[OfferPlanner]
+        self, stream: Process, owners: Sequence[DeclaredGroup], planners: Sequence[OfferPlanner]
     ) -> Iterator[Intervals]:
         """Yield the retained messages whose topic one of these must know, a window at a time."""
         retained = self.reader.retained(stream)
@@ -514,15 +514,15 @@ class JobIndexer:
             highest = max(each.highest for each in sources)
             if first > highest:
                 return
-            known = [each.ledger.done.get(stream, _EMPTY) for each in keepers]
+            known = [each.ledger.done.get(stream, _EMPTY) for each in planners]
             for each in owners:
                 known.append(
                     each.seen.get(stream, _EMPTY) if each.earlier_topics is None else _EMPTY
                 )
-            declared = {*owners, *filter(None, (each.ledger.declared for each in keepers))}
+            declared = {*owners, *filter(None, (each.ledger.declared for each in planners))}
             owed = [each.pending.get(stream, _EMPTY) for each in declared]
             # The retention of a failed job depends on the time in its header.
-            owed += [each.ledger.failed.get(stream, _EMPTY) for each in keepers]
+            owed += [each.ledger.failed.get(stream, _EMPTY) for each in planners]
             sets = (*sources, *known, *owed)
             last = min(highest, *(each.cutoff(first, WINDOW_RANGES) for each in sets))
             spans = [span for each in sources for span in each.within(first, last)]
@@ -536,7 +536,7 @@ class JobIndexer:
         stream: Process,
         bundles: Sequence[StoredBundle],
         owners: Sequence[DeclaredGroup],
-        keepers: Sequence[OfferPlanner],
+        planners: Sequence[OfferPlanner],
     ) -> None:
         self.flush()  # otherwise a ledger could learn of a job before its declared group
         outbox = self.outbox
@@ -565,7 +565,7 @@ class JobIndexer:
             selected = self._without_intake(declared, index) if declared.has_publishers else index
             declared.add(selected, is_loading=True)
         origin = bundles[0].origin if bundles else None
-        for group in keepers:
+        for group in planners:
             ledger = group.ledger
             if ledger.declared is None:
                 earlier = [each for each in bundles if each.bundle.signed_at < ledger.begins_at]

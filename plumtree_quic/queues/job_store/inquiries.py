@@ -40,7 +40,7 @@ from plumtree_quic.queues.protocol.job_store.offer_planner import (
     SWEEP_INTERVAL_S,
     OfferPlanner,
 )
-from plumtree_quic.queues.protocol.job_store.other_keepers import answer_inquiry
+from plumtree_quic.queues.protocol.job_store.other_job_stores import answer_inquiry
 from plumtree_quic.queues.protocol.replica.sets import SeqSets
 from plumtree_quic.rpc.requests import OutgoingRequest, Requests
 from plumtree_quic.wire.job_stores import pack_claim, pack_inquiry, read_claim, read_inquiry
@@ -76,9 +76,9 @@ class Inquiries:
     def tick(self, now: float) -> None:
         """Ask about the messages that nobody here has, or that the keepers should have."""
         for group in self._directory.groups:
-            for keeper in self._keepers(group.ledger, group.uncovered_streams):
-                if now >= group.others.asked_at(keeper) + INTERVAL_S:
-                    self._start(group, keeper)
+            for job_store in self._job_stores(group.ledger, group.uncovered_streams):
+                if now >= group.others.asked_at(job_store) + INTERVAL_S:
+                    self._start(group, job_store)
             if group.ledger.expects_keepers and group.ledger.has_had_jobs:
                 self._ask_named(group, now)
 
@@ -92,21 +92,21 @@ class Inquiries:
             is_due = True
             group.failed_asked_at = now
         streams = [*ledger.pending, *ledger.unsettled, *ledger.failed] if is_due else []
-        for keeper in filter(ledger.names, self._keepers(ledger, streams)):
+        for keeper in filter(ledger.names, self._job_stores(ledger, streams)):
             if now >= group.others.asked_at(keeper) + INTERVAL_S:
                 self._start(group, keeper)
 
     def ask_before_stopping(self, group: OfferPlanner, now: float) -> bool:
         """Ask about all pending and unsettled jobs. Return whether anyone may yet claim them."""
         ledger = group.ledger
-        keepers = self._keepers(ledger, [*ledger.pending, *ledger.unsettled])
-        keepers = [each for each in keepers if (group, each) not in self._failed]
-        for keeper in keepers:
-            if now >= group.others.asked_at(keeper) + STOPPING_INTERVAL_S:
-                self._start(group, keeper, is_stopping=True)
-        return bool(keepers)
+        job_stores = self._job_stores(ledger, [*ledger.pending, *ledger.unsettled])
+        job_stores = [each for each in job_stores if (group, each) not in self._failed]
+        for job_store in job_stores:
+            if now >= group.others.asked_at(job_store) + STOPPING_INTERVAL_S:
+                self._start(group, job_store, is_stopping=True)
+        return bool(job_stores)
 
-    def _keepers(self, ledger: Ledger, streams: Iterable[Process]) -> list[NodeId]:
+    def _job_stores(self, ledger: Ledger, streams: Iterable[Process]) -> list[NodeId]:
         """Return the other live members that may retain these streams."""
         if not (origins := {origin for origin, _ in streams}):
             return []
@@ -121,10 +121,10 @@ class Inquiries:
             and (key in origins or member.identity in identities or ledger.names(member))
         ]
 
-    def _start(self, group: OfferPlanner, keeper: NodeId, *, is_stopping: bool = False) -> None:
-        key = (group, keeper)
+    def _start(self, group: OfferPlanner, job_store: NodeId, *, is_stopping: bool = False) -> None:
+        key = (group, job_store)
         if key not in self._tasks:
-            task = self._tasks[key] = spawn(self._ask(group, keeper), name="keeper")
+            task = self._tasks[key] = spawn(self._ask(group, job_store), name="keeper")
             task.add_done_callback(partial(self._on_done, key, is_stopping))
 
     def _on_done(
@@ -137,10 +137,10 @@ class Inquiries:
             if is_stopping:
                 self._failed.add(key)
 
-    async def _ask(self, group: OfferPlanner, keeper: NodeId) -> None:
+    async def _ask(self, group: OfferPlanner, job_store: NodeId) -> None:
         ledger = group.ledger
         has_publishers = ledger.declared is not None and ledger.declared.has_publishers
-        may_finish = not has_publishers or self._streams.has_local_identity(keeper)
+        may_finish = not has_publishers or self._streams.has_local_identity(job_store)
         asked_at = time.monotonic()
         held: SeqSets[Process] = SeqSets()
         spans: SeqSets[Process] = SeqSets()
@@ -149,13 +149,13 @@ class Inquiries:
         questions = deque(
             Question(stream, each.lowest, each.highest)
             for stream, each in spans.items()
-            if self._is_trusted(ledger, keeper, stream)
+            if self._is_trusted(ledger, job_store, stream)
         )
         while questions:
             page = tuple(islice(questions, MAX_QUESTIONS))
             inquiry = Inquiry(ledger.handler, ledger.identity, ledger.shape.replicas, page)
             request = OutgoingRequest(INQUIRY_HANDLER, pack_inquiry(inquiry), b"", CALL_TIMEOUT_S)
-            claim = read_claim(await self._requests.request(keeper, request))
+            claim = read_claim(await self._requests.request(job_store, request))
             progress = {each.stream: each for each in claim}
             for stream, first, last in page:
                 questions.popleft()
@@ -166,15 +166,15 @@ class Inquiries:
                 held.add(stream, each.held)
                 if may_finish:
                     ledger.on_progress(each)
-                if ledger.host.is_own(stream) and self._declares(keeper, ledger):
+                if ledger.host.is_own(stream) and self._declares(job_store, ledger):
                     ledger.confirm(stream, _kept_of(each))
                 if each.last < last and (each.held or each.done or each.kept):
                     questions.append(Question(stream, each.last + 1, last))
-        group.others.on_claim(keeper, held, asked_at)
+        group.others.on_claim(job_store, held, asked_at)
 
-    def _declares(self, keeper: NodeId, ledger: Ledger) -> bool:
+    def _declares(self, member: NodeId, ledger: Ledger) -> bool:
         keepers = self._directory.keepers_with_publishers.get(ledger.name, ())
-        return keeper in keepers and ledger.names(keeper) and ledger.declared is None
+        return member in keepers and ledger.names(member) and ledger.declared is None
 
     def close(self) -> None:
         """Cancel the calls."""

@@ -321,7 +321,7 @@ class Group(NodeSubscriber):
     def _expects_calls(self) -> bool:
         if self._turns is not None and self._turns.is_relieved:
             return False
-        return self.backlog > 0 and not self.replica.leaves_backlog_to_keepers(time.monotonic())
+        return self.backlog > 0 and not self.replica.leaves_backlog_to_job_stores(time.monotonic())
 
     @property
     def _is_redundant(self) -> bool:
@@ -819,8 +819,8 @@ class Group(NodeSubscriber):
                 self._offers.check(now)
                 self._deferred.check(now)
                 self.history.scan(wall_ms())
-                if self._offers.has_named_keeper():
-                    self._held.on_named_keeper(now)
+                if self._offers.has_keeper():
+                    self._held.on_keeper_greeting(now)
                 if self.replica.is_ready:
                     self._skipped.check(self.replica.backlog, now)
         if not self._parcels.keyless_from:
@@ -880,10 +880,10 @@ class Group(NodeSubscriber):
         assert self._turns is not None
         return self._turns.on_call(caller, payload)
 
-    def _on_offer(self, keeper: NodeId, payload: bytes) -> bytes | None:
+    def _on_offer(self, caller: NodeId, payload: bytes) -> bytes | None:
         assert self._offers is not None
         self._skip_other_topics()
-        return self._offers.on_offer(keeper, payload)
+        return self._offers.on_offer(caller, payload)
 
     def _on_report(self, sender: NodeId, payload: bytes) -> bytes | None:
         report = read_report(payload)

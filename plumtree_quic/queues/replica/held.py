@@ -43,7 +43,7 @@ class HeldJobs:
     _release_at: float = inf
     _ends_at: float = inf
 
-    def on_named_keeper(self, now: float) -> None:
+    def on_keeper_greeting(self, now: float) -> None:
         """Note that a keeper has greeted the replica."""
         self._ends_at = min(self._ends_at, now + RESULTS_DELAY_S)
 

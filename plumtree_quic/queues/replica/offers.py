@@ -35,7 +35,7 @@ BUNDLES_BURST = 40_000.0
 CALL_COST = 20
 CHAIN_COST = 20
 # How long a keeper has to greet a new replica, or to return.
-NAMED_KEEPER_TIMEOUT_S = 10.0
+KEEPER_TIMEOUT_S = 10.0
 
 
 def _spans_of(bundles: Sequence[Bundle]) -> SeqSets[Process]:
@@ -73,16 +73,16 @@ class Offers:
     _omitted_since: float = inf
     _omitted_keeper: NodeId | None = None
     _named_seen_at: float = inf
-    _lacks_named_keeper: bool = False
+    _lacks_keeper: bool = False
     results: Results = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self.results = Results(self._driver, self._name, self._replica, self.has_named_keeper)
+        self.results = Results(self._driver, self._name, self._replica, self.has_keeper)
 
-    def on_offer(self, keeper: NodeId, payload: bytes) -> bytes | None:
+    def on_offer(self, caller: NodeId, payload: bytes) -> bytes | None:
         """Answer a job store. Unless it is a keeper, it speaks only for its own messages."""
         now = time.monotonic()
-        bucket = self._buckets.setdefault(keeper, TokenBucket(BUNDLES_PER_S, BUNDLES_BURST))
+        bucket = self._buckets.setdefault(caller, TokenBucket(BUNDLES_PER_S, BUNDLES_BURST))
         if not bucket.take(now, CALL_COST):
             return None
         offer = read_offer(payload)
@@ -91,8 +91,8 @@ class Offers:
         rows = (*offer.done, *offer.dropped, *offer.marks)
         cost = sum(1 + CHAIN_COST * bool(each.chain) for each in offer.bundles)
         bucket.spend(cost + sum(len(ranges) for _, ranges in rows), now)
-        is_named = self._keepers is not None and bool(self._keepers.find(keeper.path))
-        member = self._driver.members.get(member_key(keeper))
+        is_named = self._keepers is not None and bool(self._keepers.find(caller.path))
+        member = self._driver.members.get(member_key(caller))
         if offer.is_stopping and member is not None:
             self._stopping.add((member.key, member.record.epoch))
         if is_named and offer.has_store and member is not None:
@@ -105,15 +105,15 @@ class Offers:
             self._unnamed.pop(member.key, None)
             if offer.has_store and offer.publishers:
                 self._unnamed[member.key] = member.record.epoch
-        offer = self._authorize(keeper, offer, is_named=is_named)
+        offer = self._authorize(caller, offer, is_named=is_named)
         bundles = [wire.parse_bundle(each.raw) for each in offer.bundles]
         spans = _spans_of(bundles)
-        has_room = self._answers.apply(keeper, offer, now, spans)
+        has_room = self._answers.apply(caller, offer, now, spans)
         took_bundles = (has_room and not self._is_too_large(bundles)) or not bundles
         if offer.bundles and took_bundles:
             # Before, to hold back these bundles, and after, to release what they make complete.
             self._keep_order(now)
-            took_bundles = self._receive(keeper, offer, spans, now, is_named=is_named)
+            took_bundles = self._receive(caller, offer, spans, now, is_named=is_named)
             self._keep_order(now)
         for question in offer.questions:
             state = self._replica.backlog.streams.get(question.stream)
@@ -124,12 +124,12 @@ class Offers:
                     state.asked_from = question.first
         shape = self._description.shape
         answer = attrs.evolve(
-            self._answers.answer(keeper, offer, now),
+            self._answers.answer(caller, offer, now),
             took_bundles=took_bundles,
             shape=attrs.evolve(shape, is_named=is_named) if offer.is_greeting else None,
             waits_for=self._waits_for(),
         )
-        self.results.on_answered(keeper, offer)
+        self.results.on_answered(caller, offer)
         if bucket.level < bucket.burst / 2:
             answer = attrs.evolve(answer, room=0)  # a rejected call would make it start over
         self._wake()
@@ -144,7 +144,7 @@ class Offers:
         return count > self._replica.room(FULL_SHARE, size)
 
     def _receive(
-        self, keeper: NodeId, offer: Offer, spans: SeqSets[Process], now: float, *, is_named: bool
+        self, caller: NodeId, offer: Offer, spans: SeqSets[Process], now: float, *, is_named: bool
     ) -> bool:
         answers = self._answers
         footprint = answers.footprint(spans)
@@ -153,19 +153,19 @@ class Offers:
             answers.before_adding(offer, _spans_of(verified), now)
 
         try:
-            result = self._parcels.receive(keeper, offer.bundles, now, before_adding=before_adding)
+            result = self._parcels.receive(caller, offer.bundles, now, before_adding=before_adding)
         finally:
             if not is_named:  # a keeper can have the streams of any number of publishers
-                answers.charge(keeper, answers.footprint(spans) - footprint, now)
+                answers.charge(caller, answers.footprint(spans) - footprint, now)
         return result is not None
 
-    def _authorize(self, keeper: NodeId, offer: Offer, *, is_named: bool) -> Offer:
+    def _authorize(self, caller: NodeId, offer: Offer, *, is_named: bool) -> Offer:
         # Instances share a certificate, so they could speak for each other anyway.
-        own = {each for each in (keeper, *offer.former_ids) if each.identity == keeper.identity}
+        own = {each for each in (caller, *offer.former_ids) if each.identity == caller.identity}
         if not is_named:
             own_keys = set(map(member_key, own))
             offer = restrict(offer, lambda stream: stream[0] in own_keys)
-        if is_named and self._driver.policy.may_relay(keeper):
+        if is_named and self._driver.policy.may_relay(caller):
             return offer
         bundles = tuple(each for each in offer.bundles if each.origin in own)
         return attrs.evolve(offer, bundles=bundles)
@@ -192,7 +192,7 @@ class Offers:
         record = self._live_record(process)
         return None if record is None else record.node_id
 
-    def has_named_keeper(self, started_by_ms: float = inf) -> bool:
+    def has_keeper(self, started_by_ms: float = inf) -> bool:
         """Whether a live keeper has called, which has a message store and may relay."""
         policy = self._driver.policy
         processes = ((key, epoch) for key, epoch in self._named.items() if epoch <= started_by_ms)
@@ -254,10 +254,10 @@ class Offers:
         """Whether a stream's publisher or keepers list the jobs that fail."""
         state = self._replica.backlog.streams.get(stream)
         # A later process of the publisher keeps the jobs of earlier ones.
-        if state is not None and (keeper := state.asked_by) is not None:
-            keeper_id = self._live_id(keeper)
-            is_heir = keeper_id is not None and keeper_id.identity == origin.identity
-            if self.has_declared(keeper) or (is_heir and self.has_outbox(keeper)):
+        if state is not None and (job_store := state.asked_by) is not None:
+            job_store_id = self._live_id(job_store)
+            is_heir = job_store_id is not None and job_store_id.identity == origin.identity
+            if self.has_declared(job_store) or (is_heir and self.has_outbox(job_store)):
                 return True
         return self.is_in_outbox(stream) or self.is_on_disk(stream)
 
@@ -267,8 +267,8 @@ class Offers:
         `since` is the sequence number and `sent_at` of the oldest message in question. It defaults
         to the stream's oldest in the backlog.
         """
-        is_keeper = self._handler not in self._driver.omitted_names
-        if (is_keeper and self._live_id(stream) is not None) or self.has_declared(stream):
+        is_visible = self._handler not in self._driver.omitted_names
+        if (is_visible and self._live_id(stream) is not None) or self.has_declared(stream):
             return True
         if self.is_on_disk(stream):
             return True
@@ -281,7 +281,7 @@ class Offers:
         if state and is_asked and state.asked_from <= seq:
             return True
         # A keeper has only the messages since it started, unless its message store is older.
-        return self.has_named_keeper(sent_at) or self.has_keeper_with_publishers(stream)
+        return self.has_keeper(sent_at) or self.has_keeper_with_publishers(stream)
 
     def was_kept(self, stream: Process, seq: int) -> bool:
         """Whether a message had arrived while a keeper was storing its stream."""
@@ -291,14 +291,14 @@ class Offers:
         """Whether a stream's backlog is known to remain in a store if its publisher stops."""
         oldest = next(self._replica.backlog.between(stream, 1, MAX_SEQ), None)
         is_stored = self.is_declared(stream) or self.is_on_disk(stream)
-        return is_stored or self.has_named_keeper(oldest.sent_at if oldest else inf)
+        return is_stored or self.has_keeper(oldest.sent_at if oldest else inf)
 
     def check(self, now: float) -> None:
         """Warn if durability is absent."""
-        for keeper, bucket in list(self._buckets.items()):
+        for caller, bucket in list(self._buckets.items()):
             bucket.refill(now)
             if bucket.level >= bucket.burst:
-                del self._buckets[keeper]
+                del self._buckets[caller]
         for key in [each for each in self._named if self._driver.members.get(each) is None]:
             del self._named[key]
             self._keepers_with_publishers.pop(key, None)
@@ -312,18 +312,18 @@ class Offers:
             if (last := state.parcels.held.highest)
         }
         self.results.check()
-        self._has_unheard_keeper = not self.has_named_keeper() and any(
+        self._has_unheard_keeper = not self.has_keeper() and any(
             each.is_live and self._driver.policy.may_relay(each.node_id)
             for each in members
             if each.record.has_handler(COPIES_PREFIX + self._name)
         )
         if not self._replica.is_ready:
             return
-        if self.has_named_keeper() or self._named_seen_at == inf:
+        if self.has_keeper() or self._named_seen_at == inf:
             self._named_seen_at = now
         previous = list(self.problems())
-        is_overdue = now - self._named_seen_at > NAMED_KEEPER_TIMEOUT_S
-        self._lacks_named_keeper = self._keepers is not None and is_overdue
+        is_overdue = now - self._named_seen_at > KEEPER_TIMEOUT_S
+        self._lacks_keeper = self._keepers is not None and is_overdue
         self._check_unnamed(now)
         for problem in (each for each in self.problems() if each not in previous):
             logger.warning("group %r %s", self._name, problem, extra={"event": "group.unkept"})
@@ -333,9 +333,9 @@ class Offers:
         self._unnamed = {key: at for key, at in self._unnamed.items() if self._is_live((key, at))}
         members = filter(None, map(self._driver.members.get, self._unnamed))
         keepers = [each.node_id for each in members if self._driver.policy.may_relay(each.node_id)]
-        is_omitted = bool(keepers) and not self.has_named_keeper()
+        is_omitted = bool(keepers) and not self.has_keeper()
         self._omitted_since = min(self._omitted_since, now) if is_omitted else inf
-        is_overdue = now - self._omitted_since > NAMED_KEEPER_TIMEOUT_S
+        is_overdue = now - self._omitted_since > KEEPER_TIMEOUT_S
         self._omitted_keeper = min(keepers).identity if is_overdue else None
 
     def problems(self) -> Iterator[str]:
@@ -348,7 +348,7 @@ class Offers:
                 f"is declared by keeper {keeper.path}, but this replica has {mistake}; if that is "
                 f"the group's keeper, pass keepers={keeper.path!r}"
             )
-        elif self._lacks_named_keeper:
+        elif self._lacks_keeper:
             yield (
                 "has no named keeper: no member that matches keepers= is running and connected, "
                 "with a store and permission to relay"

@@ -189,7 +189,7 @@ class Parcels:
         WireError if a bundle is malformed. A job store's bundles come with `before_adding`, which
         is called with those that are about to be added.
         """
-        is_from_keeper = before_adding is not None
+        is_from_job_store = before_adding is not None
         verified = []
         rejected = []
         for each in forwarded:
@@ -200,7 +200,7 @@ class Parcels:
             else:
                 rejected.append(self._as_declined(bundle))
         settled, keyless = self._fetch_keys(verified)
-        if keyless and is_from_keeper:
+        if keyless and is_from_job_store:
             return None
         if not (new := [each for each in keyless if each.position not in self._keyless]):
             self._fetching_since.pop(sender, None)
@@ -213,7 +213,7 @@ class Parcels:
         if before_adding is not None:
             before_adding([each.stored.bundle for each in settled])
         # A job store's barriers keep the order, without reassigning the whole backlog.
-        return rejected + self._add(settled, now, is_forwarded=not is_from_keeper)
+        return rejected + self._add(settled, now, is_forwarded=not is_from_job_store)
 
     def keep_spares(
         self, sender: NodeId, sender_epoch: int, spares: Sequence[ForwardedBundle], now: float

@@ -33,16 +33,16 @@ class Results:
     _driver: Driver
     _group: str
     _replica: Replica
-    _has_named_keeper: Callable[[], bool]
+    _has_keeper: Callable[[], bool]
     # For each job store, the other instances whose jobs it holds.
     _former_keys: dict[MemberKey, set[MemberKey]] = attrs.field(factory=dict)
     # As of the last check, the publishers whose job stores could have asked another replica.
     _served: set[MemberKey] = attrs.field(factory=set)
 
-    def on_answered(self, keeper: NodeId, offer: Offer) -> None:
+    def on_answered(self, caller: NodeId, offer: Offer) -> None:
         """Note that a job store has asked for the results of some streams, or has them already."""
-        if former_ids := [each for each in offer.former_ids if each.identity == keeper.identity]:
-            self._former_keys[member_key(keeper)] = set(map(member_key, former_ids))
+        if former_ids := [each for each in offer.former_ids if each.identity == caller.identity]:
+            self._former_keys[member_key(caller)] = set(map(member_key, former_ids))
         streams = [each.stream for each in offer.questions]
         streams += [stream for stream, _ in offer.done + offer.dropped]
         for stream in streams:
@@ -64,13 +64,13 @@ class Results:
         served = alive.union(*(ids for key, ids in self._former_keys.items() if key in alive))
         recently_served = served | self._served
         self._served = served
-        has_named_keeper = self._has_named_keeper()
+        has_keeper = self._has_keeper()
         for (key, epoch), state, _ in self._unsaved():
             publisher = members.get(key)
             has_returned = publisher is not None and publisher.is_live and publisher.epoch > epoch
             if publisher is not None and publisher.epoch == epoch:
                 state.is_stored |= publisher.record.has_handler(OUTBOX_PREFIX + self._group)
-            if has_returned or has_named_keeper or key in recently_served:
+            if has_returned or has_keeper or key in recently_served:
                 state.unsaved_count = 0
 
     def warn_if_last(self) -> None:
@@ -81,8 +81,8 @@ class Results:
         members = self._driver.members
         counts: Counter[NodeId] = Counter()
         for stream, state, origin in self._unsaved():
-            keepers = (members.get(each[0]) for each in (stream, state.asked_by) if each)
-            is_down = not any(each and each.state is MemberState.ALIVE for each in keepers)
+            job_stores = (members.get(each[0]) for each in (stream, state.asked_by) if each)
+            is_down = not any(each and each.state is MemberState.ALIVE for each in job_stores)
             if state.is_stored and is_down:
                 counts[origin] += state.unsaved_count
         if counts:

@@ -43,5 +43,5 @@ def with_workers(
     audience = Audience(tuple(sorted(allow.union(workers.allow))), tuple(sorted(deny)))
     if audience.size <= MAX_AUDIENCE_BYTES:
         return audience
-    keepers = [own.path] if is_in_audience(own, readers) else []
-    return Audience(tuple(sorted({*keepers, *workers.allow})), workers.deny)
+    own_paths = [own.path] if is_in_audience(own, readers) else []
+    return Audience(tuple(sorted({*own_paths, *workers.allow})), workers.deny)

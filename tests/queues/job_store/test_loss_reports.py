@@ -7,7 +7,7 @@ import pytest
 from plumtree_quic import MemoryStore, PlumtreeConfig, StorageConfig
 from plumtree_quic.testing import cluster
 from tests.queues.job_store.test_keepers import stop
-from tests.queues.job_store.test_other_keepers import (
+from tests.queues.job_store.test_other_job_stores import (
     COUNT,
     OUTAGE_S,
     RETENTION_S,

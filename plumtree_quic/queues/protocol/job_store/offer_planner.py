@@ -14,7 +14,7 @@ The job store talks to one replica at a time, its target, and follows these rule
    are finished already.
 4. Turn to another replica if the target fails, leaves, or does not take what it was offered.
 5. Count a pending message as lost once neither this node, a live replica nor another job store has
-   it. See other_keepers.py.
+   it. See other_job_stores.py.
 6. Once this node has left, rely on those who had taken its messages over. If they stop too, they
    hand the messages on or report them.
 7. Between these calls, tell the target of canceled jobs. See untold.py.
@@ -46,7 +46,7 @@ from plumtree_quic.messages.job_stores import (
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.queues.protocol.job_store import untold
 from plumtree_quic.queues.protocol.job_store.ledger import Ledger, TopicIndex
-from plumtree_quic.queues.protocol.job_store.other_keepers import OtherKeepers
+from plumtree_quic.queues.protocol.job_store.other_job_stores import OtherJobStores
 from plumtree_quic.queues.protocol.job_store.pace import Pace
 from plumtree_quic.queues.protocol.job_store.survey import Survey
 from plumtree_quic.queues.protocol.replica.forwarder import FORWARD_DELAY_S, REFORWARD_INTERVAL_S
@@ -213,7 +213,7 @@ class OfferPlanner:
     seen_at: float
     replicas: dict[Process, _Session] = attrs.field(factory=dict)
     last_heard: Process | None = None
-    others: OtherKeepers = attrs.field(factory=OtherKeepers)
+    others: OtherJobStores = attrs.field(factory=OtherJobStores)
     uncovered_streams: list[Process] = attrs.field(factory=list)
     has_old_unconfirmed: bool = False
     keepers_seen_at: float = attrs.field(init=False)

@@ -70,25 +70,25 @@ class Answers:
     _budgets: dict[NodeId, TokenBucket] = attrs.field(factory=dict)
 
     def apply(
-        self, keeper: NodeId, offer: Offer, now: float, spans: SeqSets[Process] | None = None
+        self, caller: NodeId, offer: Offer, now: float, spans: SeqSets[Process] | None = None
     ) -> bool:
         """Apply what the job store knows. Return whether there is room for its bundles."""
         replica = self._replica
-        replica.witnesses.on_offer(keeper, offer.confirms, now, has_marks=offer.has_marks)
-        replica.set_barriers(keeper, offer.barriers, now)
+        replica.witnesses.on_offer(caller, offer.confirms, now, has_marks=offer.has_marks)
+        replica.set_barriers(caller, offer.barriers, now)
         for stream, ranges in offer.done:
             others = [each for each in ranges if not (spans and _touches(spans, stream, each))]
             unknown = [each for each in others if not self._has_received(stream, each)]
-            if others and self._may_remember(keeper, stream, unknown, now):
+            if others and self._may_remember(caller, stream, unknown, now):
                 replica.share_done(stream, others, now)
-        self._apply_dropped(keeper, offer.dropped, now)
-        self._apply_marks(keeper, offer.marks, now)
-        is_overdrawn = not self._budget(keeper, now).take(now, 0)
-        return replica.room(self._share_for(keeper, offer, FULL_SHARE)) > 0 and not is_overdrawn
+        self._apply_dropped(caller, offer.dropped, now)
+        self._apply_marks(caller, offer.marks, now)
+        is_overdrawn = not self._budget(caller, now).take(now, 0)
+        return replica.room(self._share_for(caller, offer, FULL_SHARE)) > 0 and not is_overdrawn
 
-    def _share_for(self, keeper: NodeId, offer: Offer, usual_share: float) -> float:
+    def _share_for(self, caller: NodeId, offer: Offer, usual_share: float) -> float:
         """A job store that stops, or may evict its jobs, cannot wait for the backlog to shrink."""
-        may_evict = self._replica.is_overflowing and not self._has_declared(keeper)
+        may_evict = self._replica.is_overflowing and not self._has_declared(caller)
         return 1.0 if offer.is_stopping or may_evict else usual_share
 
     def _has_received(self, stream: Process, span: Range) -> bool:
@@ -111,33 +111,33 @@ class Answers:
             STREAM_COST + GAP_COST * (len(each.received) + len(each.declined)) for each in states
         )
 
-    def charge(self, keeper: NodeId, cost: float, now: float) -> None:
+    def charge(self, caller: NodeId, cost: float, now: float) -> None:
         """Note by how much a job store's bundles have changed the `footprint`."""
-        self._budget(keeper, now).spend(max(0.0, cost), now)
+        self._budget(caller, now).spend(max(0.0, cost), now)
 
-    def _budget(self, keeper: NodeId, now: float) -> TokenBucket:
-        if keeper.identity not in self._budgets:
+    def _budget(self, caller: NodeId, now: float) -> TokenBucket:
+        if caller.identity not in self._budgets:
             # A full budget is the same as a new one. Dropping any other would forgive its debt.
             for identity, budget in list(self._budgets.items()):
                 budget.refill(now)
                 if budget.level >= budget.burst:
                     del self._budgets[identity]
-            self._budgets[keeper.identity] = TokenBucket(RANGES_PER_S, RANGES_BURST)
-        return self._budgets[keeper.identity]
+            self._budgets[caller.identity] = TokenBucket(RANGES_PER_S, RANGES_BURST)
+        return self._budgets[caller.identity]
 
     def _may_remember(
-        self, keeper: NodeId, stream: Process, ranges: Sequence[Range], now: float
+        self, caller: NodeId, stream: Process, ranges: Sequence[Range], now: float
     ) -> bool:
         if (state := self._replica.backlog.streams.get(stream)) is None:
             cost = STREAM_COST + len(ranges)
         else:
             cost = sum(not state.done.covers(*each) for each in ranges)
-        return self._budget(keeper, now).take(now, cost)
+        return self._budget(caller, now).take(now, cost)
 
-    def _apply_dropped(self, keeper: NodeId, dropped: SeqRanges, now: float) -> None:
+    def _apply_dropped(self, caller: NodeId, dropped: SeqRanges, now: float) -> None:
         replica = self._replica
         for stream, ranges in dropped:
-            if not self._may_remember(keeper, stream, ranges, now):
+            if not self._may_remember(caller, stream, ranges, now):
                 continue
             state = replica.backlog.streams[stream]
             # A message that can have started again gets the result of that call.
@@ -147,12 +147,12 @@ class Answers:
                 replica.backlog.mark_dropped(stream, *span)
             replica.share_done(stream, new, now)
 
-    def _apply_marks(self, keeper: NodeId, marks: MarkRanges, now: float) -> None:
+    def _apply_marks(self, caller: NodeId, marks: MarkRanges, now: float) -> None:
         replica = self._replica
         counts = replica.witnesses.suspect_counts
         alive = replica.alive()
         for mark, ranges in marks:
-            if mark.replica in alive or not self._may_remember(keeper, mark.stream, ranges, now):
+            if mark.replica in alive or not self._may_remember(caller, mark.stream, ranges, now):
                 continue
             state = replica.backlog.streams[mark.stream]
             if len(state.marks) >= MAX_MARKS:
@@ -160,14 +160,14 @@ class Answers:
             level = mark.level
             if level is Suspicion.SUSPECT:
                 # A suspect runs alone, which delays the messages of other publishers too.
-                if counts[keeper.identity] + size_of(ranges) > self._concurrency:
+                if counts[caller.identity] + size_of(ranges) > self._concurrency:
                     level = Suspicion.TAKEN_OVER
                 else:
-                    counts[keeper.identity] += size_of(ranges)
+                    counts[caller.identity] += size_of(ranges)
             state.updated_at = now
             replica.share_mark(mark._replace(level=level), ranges, replica.active_peers())
 
-    def answer(self, keeper: NodeId, offer: Offer, now: float) -> Answer:
+    def answer(self, caller: NodeId, offer: Offer, now: float) -> Answer:
         """Return the answer, without the shape."""
         replica = self._replica
         if offer.bundles:
@@ -176,7 +176,7 @@ class Answers:
                     peer.queue_parcels(replica.backlog, now, now)
         asked = {each.stream for each in offer.questions}
         counter, listing = replica.announce()
-        is_witness = keeper in replica.witnesses
+        is_witness = caller in replica.witnesses
         # Only a witness learns that a suspect has finished before the next message starts.
         after_failure = {
             Suspicion.TAKEN_OVER: Suspicion.SUSPECT,
@@ -188,7 +188,7 @@ class Answers:
             if entry.stream in asked and level in after_failure
         )
         is_leaving = replica.is_leaving or replica.is_standby
-        room = replica.room(self._share_for(keeper, offer, ROOM_SHARE))
+        room = replica.room(self._share_for(caller, offer, ROOM_SHARE))
         return Answer(
             counter=counter,
             room=0 if is_leaving else room,

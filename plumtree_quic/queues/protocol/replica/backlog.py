@@ -205,7 +205,7 @@ class Backlog:
     ownerless: deque[Declined] = attrs.field(factory=deque)
     # Former items of `declined` that only a job store has.
     # It may yet offer them to another replica.
-    left_to_keepers: deque[Declined] = attrs.field(factory=lambda: deque(maxlen=MAX_LEFT_ITEMS))
+    left_to_job_stores: deque[Declined] = attrs.field(factory=lambda: deque(maxlen=MAX_LEFT_ITEMS))
     hidden_until: int = 0
     asleep: Sleepers = attrs.field(factory=Sleepers)
 

@@ -44,7 +44,7 @@ def settle_declined(
             if pending and not is_kept(stream, (pending[0][0], sent_at)):
                 lost_count += size_of(pending)
             elif pending:
-                backlog.left_to_keepers.append(backlog.declined[0])
+                backlog.left_to_job_stores.append(backlog.declined[0])
             backlog.pop_declined()
         elif topics and not any(peer.may_read_any(topics) for peer in holders):
             backlog.set_aside_declined()
@@ -55,8 +55,8 @@ def settle_declined(
 
 def requeue_declined(backlog: Backlog, holder: PeerReplica) -> None:
     """Wait again for the declined messages that a job store has passed to `holder`."""
-    items = list(backlog.left_to_keepers)
-    backlog.left_to_keepers.clear()
+    items = list(backlog.left_to_job_stores)
+    backlog.left_to_job_stores.clear()
     for item in items:
         state = backlog.streams.get(item.stream)
         pending = state.declined.within(item.first, item.last) if state else []
@@ -64,7 +64,7 @@ def requeue_declined(backlog: Backlog, holder: PeerReplica) -> None:
             for first, last in pending:
                 backlog.decline(item._replace(first=first, last=last))
         elif pending:
-            backlog.left_to_keepers.append(item)
+            backlog.left_to_job_stores.append(item)
 
 
 def queue_hidden(backlog: Backlog, peers: Sequence[PeerReplica], topics: tuple[str, ...]) -> None:

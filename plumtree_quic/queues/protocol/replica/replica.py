@@ -487,12 +487,12 @@ class Replica:
         would_clog = parcel.stream in self._deferred and not self.room(RESUME_SHARE)
         is_full = would_clog or (self._is_deferring and self._is_declared(parcel.stream))
         is_full = is_full or self.would_overflow(len(parcel.entries), parcel.size)
-        return is_full and self._leave_to_keeper(parcel, now)
+        return is_full and self._leave_to_job_store(parcel, now)
 
     def defer_if_full(self, parcel: Parcel, now: float) -> bool:
         """Like `defer`, for a forwarded parcel. Its sender has it, and forwards it again."""
         is_full = self.would_overflow(len(parcel.entries), parcel.size)
-        return is_full and self._leave_to_keeper(parcel, now)
+        return is_full and self._leave_to_job_store(parcel, now)
 
     def would_overflow(self, count: int, size: int) -> bool:
         """Whether these messages do not fit in the backlog now, but would in an empty one.
@@ -505,7 +505,7 @@ class Replica:
             return not self.room(ROOM_SHARE) or self._is_overfull(0, size)
         return self._is_overfull(count, size)
 
-    def _leave_to_keeper(self, parcel: Parcel, now: float) -> bool:
+    def _leave_to_job_store(self, parcel: Parcel, now: float) -> bool:
         if not self._is_in_outbox(stream := parcel.stream):
             return False
         self.backlog.streams[stream].updated_at = now
@@ -742,7 +742,7 @@ class Replica:
             for each in (self.process, *self.peers)
         )
 
-    def leaves_backlog_to_keepers(self, now: float) -> bool:
+    def leaves_backlog_to_job_stores(self, now: float) -> bool:
         """Whether a lasting barrier has ended the work.
 
         Job stores send nothing to a leaving replica.
@@ -947,13 +947,13 @@ class Replica:
             for peer in self.active_peers():
                 peer.unsent_done[stream].add(first, last)
 
-    def set_barriers(self, keeper: NodeId, barriers: Positions, now: float) -> None:
+    def set_barriers(self, caller: NodeId, barriers: Positions, now: float) -> None:
         """Replace a job store's barriers. Without keys, there is no order to preserve."""
         if not self._is_keyed:
             return
         # A replica that has left can no longer lift the barriers that it passed on for this caller.
-        has_changed = self._assigner.barriers.supersede(member_key(keeper), self._members.has_left)
-        has_changed |= self._assigner.barriers.set(keeper, barriers, now)
+        has_changed = self._assigner.barriers.supersede(member_key(caller), self._members.has_left)
+        has_changed |= self._assigner.barriers.set(caller, barriers, now)
         if has_changed:
             self.version += 1
             self._update_barriers(now)

@@ -40,37 +40,37 @@ class Witnesses:
     def __len__(self) -> int:
         return len(self._confirmed)
 
-    def __contains__(self, keeper: NodeId) -> bool:
-        return keeper in self._confirmed
+    def __contains__(self, job_store: NodeId) -> bool:
+        return job_store in self._confirmed
 
     def are_needed(self, now: float) -> bool:
         """Whether work has recently waited for a witness, and so is likely to do so again."""
         return now < self._needed_at + ACTIVE_S
 
-    def on_offer(self, keeper: NodeId, counter: int, now: float, *, has_marks: bool) -> None:
+    def on_offer(self, job_store: NodeId, counter: int, now: float, *, has_marks: bool) -> None:
         """Note that a job store has received the answers up to `counter`."""
-        self._remove(keeper, now)
-        if has_marks and self._waited_s[keeper.identity] < MAX_WAIT_S:
-            self._confirmed[keeper] = counter
+        self._remove(job_store, now)
+        if has_marks and self._waited_s[job_store.identity] < MAX_WAIT_S:
+            self._confirmed[job_store] = counter
 
-    def _remove(self, keeper: NodeId, now: float) -> None:
-        self._confirmed.pop(keeper, None)
-        if keeper in self._waiting_since:
-            self._waited_s[keeper.identity] += max(0.0, now - self._waiting_since.pop(keeper))
+    def _remove(self, job_store: NodeId, now: float) -> None:
+        self._confirmed.pop(job_store, None)
+        if job_store in self._waiting_since:
+            self._waited_s[job_store.identity] += max(0.0, now - self._waiting_since.pop(job_store))
 
     def delivered_counter(self, now: float) -> float:
         """Return the newest announcement that all have received, and give up on slow job stores."""
-        for keeper in [each for each in self._waiting_since if self._deadline_of(each) <= now]:
-            self._remove(keeper, now)
+        for job_store in [each for each in self._waiting_since if self._deadline_of(each) <= now]:
+            self._remove(job_store, now)
         return min(self._confirmed.values(), default=inf)
 
     def wait_for(self, counter: int, now: float) -> None:
         """Note that work waits until this announcement is delivered."""
         charged_from = now if self.are_needed(now) else now + GRACE_S
-        for keeper, confirmed in self._confirmed.items():
+        for job_store, confirmed in self._confirmed.items():
             if confirmed < counter:
-                self._waiting_since.setdefault(keeper, charged_from)
+                self._waiting_since.setdefault(job_store, charged_from)
                 self._needed_at = now
 
-    def _deadline_of(self, keeper: NodeId) -> float:
-        return self._waiting_since[keeper] + MAX_WAIT_S - self._waited_s[keeper.identity]
+    def _deadline_of(self, job_store: NodeId) -> float:
+        return self._waiting_since[job_store] + MAX_WAIT_S - self._waited_s[job_store.identity]

@@ -8,7 +8,7 @@ from plumtree_quic import MemoryStore, PlumtreeConfig
 from plumtree_quic.errors import NoHandler
 from plumtree_quic.messages.builtin_names import INQUIRY_HANDLER
 from plumtree_quic.messages.job_stores import MAX_RANGES, Inquiry, Question
-from plumtree_quic.queues.protocol.job_store.other_keepers import CLAIM_TIMEOUT_S
+from plumtree_quic.queues.protocol.job_store.other_job_stores import CLAIM_TIMEOUT_S
 from plumtree_quic.rpc.requests import OutgoingRequest
 from plumtree_quic.testing import cluster
 from plumtree_quic.wire.job_stores import pack_inquiry, read_claim

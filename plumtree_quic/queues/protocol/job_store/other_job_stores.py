@@ -24,18 +24,18 @@ CLAIM_TIMEOUT_S = 30.0
 
 
 @attrs.define(eq=False, repr=False)
-class OtherKeepers:
+class OtherJobStores:
     """The latest claim of each job store, and when it was asked for it."""
 
     _claims: dict[NodeId, tuple[float, SeqSets[Process]]] = attrs.field(factory=dict)
 
-    def on_claim(self, keeper: NodeId, held: SeqSets[Process], asked_at: float) -> None:
+    def on_claim(self, job_store: NodeId, held: SeqSets[Process], asked_at: float) -> None:
         """Replace a job store's claim."""
-        self._claims[keeper] = asked_at, held
+        self._claims[job_store] = asked_at, held
 
-    def asked_at(self, keeper: NodeId) -> float:
+    def asked_at(self, job_store: NodeId) -> float:
         """Return when a job store was last asked, and has answered."""
-        return self._claims[keeper][0] if keeper in self._claims else -inf
+        return self._claims[job_store][0] if job_store in self._claims else -inf
 
     def has_answered_since(self, since: float) -> bool:
         """Whether a job store has answered a question from this time or later."""
