@@ -1,4 +1,4 @@
-"""Work is reported as lost only if no keeper has it, and then it always is."""
+"""Work is reported as lost only if no job store has it, and then it always is."""
 
 import asyncio
 
