@@ -1,6 +1,6 @@
 """The sizing formulas, which docs/sizing.md quotes.
 
-The CPU coefficients are a least-squares fit, on a log scale, to the rows of docs/measurements.md.
+The CPU coefficients are a least-squares fit, on a log scale, to the rows of runs.csv.
 """
 
 

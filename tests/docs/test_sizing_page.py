@@ -1,5 +1,6 @@
 """The formulas in docs/sizing.md are the benchmark's, and agree with the measured rows."""
 
+import csv
 import inspect
 import re
 
@@ -9,7 +10,10 @@ from benchmarks.sizing.formulas import estimate
 from tests.rigs.pages import ROOT
 
 SIZING = (ROOT / "docs/sizing.md").read_text(encoding="utf-8")
-MEASUREMENTS = (ROOT / "docs/measurements.md").read_text(encoding="utf-8")
+RUNS = list(csv.DictReader((ROOT / "benchmarks/sizing/runs.csv").read_text().splitlines()))
+FITTED = [run for run in RUNS if run["use"] == "fit"]
+HELD_OUT = [run for run in RUNS if run["use"] == "check"]
+VIRTUAL = [run for run in RUNS if run["use"] == "virtual"]
 
 
 def tables(page, first_column):
@@ -23,18 +27,15 @@ def number(cell):
     return float(re.search(r"\d[\d,.]*", cell)[0].replace(",", ""))
 
 
-def workload(row):
-    return tuple(number(row[name]) for name in ("Nodes", "Messages/s", "Size", "Publishers"))
+def workload(run):
+    return tuple(int(run[name]) for name in ("nodes", "rate", "size", "publishers"))
 
 
-def assert_estimated(row, **tolerances):
-    values = estimate(*workload(row), turbo=row.get("Engine") == "turbo", ttl=30)
-    estimates = dict(zip(("Cores", "Memory", "Received", "Sent"), values, strict=True))
+def assert_estimated(run, **tolerances):
+    values = estimate(*workload(run), turbo=run["turbo"] == "1", ttl=30)
+    estimates = dict(zip(("cores", "memory_mb", "received_kb_s", "sent_kb_s"), values, strict=True))
     for name, tolerance in tolerances.items():
-        assert estimates[name] == pytest.approx(number(row[name]), rel=tolerance), (name, row)
-
-
-FITTED, HELD_OUT, VIRTUAL = tables(MEASUREMENTS, "Nodes")
+        assert estimates[name] == pytest.approx(float(run[name]), rel=tolerance), (name, run)
 
 
 def test_page_quotes_the_formulas():
@@ -53,19 +54,20 @@ def test_table_of_cores_comes_from_the_formulas():
 
 
 def test_formulas_match_the_fitted_runs():
-    for row in FITTED:
-        assert_estimated(row, Cores=0.25, Memory=0.05, Received=0.25, Sent=0.25)
-        assert_estimated(row | {"Engine": "turbo", "Cores": row["Cores with turbo"]}, Cores=0.3)
+    assert len(FITTED) >= 12
+    for run in FITTED:
+        cores = 0.3 if run["turbo"] == "1" else 0.25
+        assert_estimated(run, cores=cores, memory_mb=0.05, received_kb_s=0.25, sent_kb_s=0.25)
 
 
 def test_formulas_predict_workloads_that_were_not_fitted():
     assert len(HELD_OUT) >= 3
     assert set(map(workload, HELD_OUT)).isdisjoint(map(workload, FITTED))
-    for row in HELD_OUT:
-        assert_estimated(row, Cores=0.15, Memory=0.05, Received=0.25, Sent=0.25)
-        assert_estimated(row | {"Cores": row["Estimated cores"]}, Cores=0.01)
+    for run in HELD_OUT:
+        assert_estimated(run, cores=0.15, memory_mb=0.05, received_kb_s=0.25, sent_kb_s=0.25)
 
 
 def test_formulas_predict_the_traffic_of_larger_clusters():
-    for row in VIRTUAL:
-        assert_estimated(row, Received=0.25, Sent=0.25)
+    assert VIRTUAL
+    for run in VIRTUAL:
+        assert_estimated(run, received_kb_s=0.25, sent_kb_s=0.25)

@@ -1,6 +1,6 @@
 """Redundancy with eight publishers, with and without pauses.
 
-`python -m tests.sim.test_redundancy` prints the figures in docs/measurements.md.
+`python -m tests.sim.test_redundancy` prints the figures.
 
 The nodes share two cores, and all publish at full speed for 3 s. Unlike other simulations, this one
 charges CPU time for every copy received. Each publisher's first message is not counted.
