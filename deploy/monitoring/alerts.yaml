@@ -617,6 +617,8 @@ groups:
           summary: "Group {{ $labels.group }} has too few keepers to confirm jobs (running: {{ $value }})"
           description: "Start the missing keepers on their volumes, and check that Prometheus scrapes them."
   # These rules must see a publisher's last scrape, so keep their interval below the scrape interval.
+  # Each evaluation reads up to a week of samples, so doubling the interval, if the scrape interval
+  # allows it, cuts the cost to a quarter.
   # A series that ends while Prometheus restarts gets no staleness marker, and its last sample stays
   # visible for 5 minutes. The rules therefore compare timestamps, and use `[1s]` to read only what
   # the current evaluation has recorded.

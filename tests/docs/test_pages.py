@@ -13,7 +13,7 @@ INDENTED = re.compile(r"(?<=\n\n)(?:    |\t)\S.*")
 SLOW_PAGES = {
     "api.md", "certificates.md", "deployment.md", "embedding.md", "quickstart.md",
     "service.md", "sizing.md", "testing.md", "upgrading.md", "workers.md", "maps.md", "clients.md",
-    "securing.md", "benchmarking.md", "payloads.md", "queues.md", "migrating.md", "wire.md",
+    "securing.md", "benchmarking.md", "payloads.md", "queues.md", "wire.md",
     "authorization.md", "tracing.md",
 }  # fmt: skip
 

@@ -139,7 +139,7 @@ class QuicConfig:
 
     The constructor validates the files as a peer would during a handshake, but does not check
     revocation (`Node.health` reports a revoked certificate). Certificates may be PEM, DER, PKCS#7
-    or PKCS#12. Keys may be PEM, DER or PKCS#12.
+    or PKCS#12. Keys may be PEM, DER, PKCS#12 or OpenSSH.
 
     Example::
 
