@@ -89,4 +89,4 @@ def test_site_builds_with_every_page_and_no_broken_links(tmp_path):
     result = subprocess.run([*command, tmp_path], capture_output=True, text=True, check=False)
     assert result.stderr == ""
     captions = re.findall(r'class="caption-text">(.*?)<', (tmp_path / "index.html").read_text())
-    assert captions == ["Start", "Build", "Operate", "Reference", "Project"]
+    assert captions == ["Start", "Build", "Operate", "Reference", "For maintainers"]
