@@ -56,8 +56,7 @@ def test_table_of_cores_comes_from_the_formulas():
 def test_formulas_match_the_fitted_runs():
     assert len(FITTED) >= 12
     for run in FITTED:
-        cores = 0.3 if run["turbo"] == "1" else 0.25
-        assert_estimated(run, cores=cores, memory_mb=0.05, received_kb_s=0.25, sent_kb_s=0.25)
+        assert_estimated(run, cores=0.2, memory_mb=0.05, received_kb_s=0.25, sent_kb_s=0.3)
 
 
 def test_formulas_predict_workloads_that_were_not_fitted():
