@@ -38,7 +38,7 @@ async def test_in_memory_allows_manual_acks_but_no_state_dir(pki, tmp_path):
 @shows_effect_of("storage.max_messages", "storage.max_bytes")
 @pytest.mark.parametrize(
     ("settings", "limit"),
-    [({}, 2_000), ({"max_messages": 1_500}, 1_500), ({"max_bytes": 1 << 20}, 1_024)],
+    [({}, 2_000), ({"max_messages": 1_500}, 1_500), ({"max_bytes": 1 << 20}, (1 << 20) // 1_000)],
 )
 async def test_oldest_messages_are_evicted_above_a_size_limit(pki, settings, limit):
     async with node(pki, enabled=True, **settings) as a:
