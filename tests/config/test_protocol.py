@@ -502,7 +502,8 @@ def test_docs_list_every_field_with_its_preset_values():
                 expected[f"{field}.{inner}"] = [getattr(value, inner) for value in values]
         else:
             expected[field] = values
-    for field in ("max_peers", "storage.work_retention"):  # their None is not "no limit"
+    # Their None is not simply "no limit".
+    for field in ("max_peers", "storage.max_messages", "storage.work_retention"):
         expected[field] = ["see text" if value is None else value for value in expected[field]]
     assert table == {
         field: " | ".join(as_documented(value) for value in values)

@@ -21,7 +21,11 @@ MANY_JOBS = range(2 * MAX_RANGES + 200)
 # `plumtree-quic node` with the pauses of `compare_often`.
 KEEPER_PROGRAM = """
 from plumtree_quic.__main__ import main
-from plumtree_quic.queues.job_store import comparisons
+
+try:
+    from plumtree_quic.queues.job_store import comparisons
+except ModuleNotFoundError:  # the last release
+    from plumtree_quic.node.keepers import comparisons
 
 comparisons.INTERVAL_S = 0.2
 comparisons.POLL_INTERVAL_S = 0.1

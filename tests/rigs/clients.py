@@ -96,12 +96,12 @@ async def output_of(script, *arguments):
 
 async def answers_ping_and_probe(client):
     """Wait until the node of a connected `AsyncClient` has answered both liveness checks."""
-    driver = client._connection.driver
-    (session,) = driver.sockets
+    io = client._connection.io
+    (session,) = io.sockets
     session.ping()
     await client.members()  # held until the ping is answered
-    driver._start_probe(session)
-    with socket.socket(fileno=driver._probes.pop(session).detach()) as probe:
+    io._start_probe(session)
+    with socket.socket(fileno=io._probes.pop(session).detach()) as probe:
         probe.setblocking(False)
         async with asyncio.timeout(WAIT_S):
             assert await asyncio.get_running_loop().sock_recv(probe, 1) == b""
