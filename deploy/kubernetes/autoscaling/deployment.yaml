@@ -38,7 +38,7 @@ spec:
       containers:
         - name: node
           # Replace this with the image of your service. See deploy/README.md.
-          image: plumtree-quic:0.10.0
+          image: plumtree-quic:0.11.0
           args: [node]
           env:
             # The pods share a certificate, so derive each instance name from the pod's address.

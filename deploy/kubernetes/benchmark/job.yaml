@@ -39,7 +39,7 @@ spec:
               app.kubernetes.io/name: plumtree-benchmark
       containers:
         - name: member
-          image: plumtree-quic:0.10.0
+          image: plumtree-quic:0.11.0
           args: [cluster-member, --nodes=8, --messages=20000, --size=1024, --rate=500]
           env:
             - name: PLUMTREE_ADVERTISE_ADDR

@@ -42,7 +42,7 @@ spec:
       containers:
         - name: node
           # Replace this with the image of your service, and remove the "code" volume.
-          image: plumtree-quic:0.10.0
+          image: plumtree-quic:0.11.0
           command: [env, --block-signal=TERM, python, /code/web.py]
           env:
             # shop.py derives the queue's identities from this.

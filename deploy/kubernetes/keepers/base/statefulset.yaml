@@ -47,7 +47,7 @@ spec:
       containers:
         - name: node
           # Build this from deploy/Containerfile and push it to your registry (deploy/README.md).
-          image: plumtree-quic:0.10.0
+          image: plumtree-quic:0.11.0
           args: [node]
           env:
             - name: POD_NAMESPACE
