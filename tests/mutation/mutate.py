@@ -556,10 +556,11 @@ ALSO = (
     ("plumtree_quic/security/pki/cert_path.py", "X509StoreFlags.PARTIAL_CHAIN | ", ""),
     ("plumtree_quic/security/pki/cert_path.py", " | _NO_CHECK_TIME", ""),
     (
-        "plumtree_quic/net/engine/aioquic/tls.py",
-        "_request_client_certificate = not context._is_client",
-        "_request_client_certificate = False",
+        "plumtree_quic/net/engine/aioquic/connection.py",
+        "verify_mode = ssl.CERT_REQUIRED",
+        "verify_mode = ssl.CERT_NONE",
     ),
+    ("plumtree_quic/security/pki/identity.py", "not in _LOADABLE_KEY_TYPES", "is None"),
     (
         "plumtree_quic/net/engine/aioquic/tls.py",
         "context.peer_id = None",

@@ -161,6 +161,38 @@ def _with_sha1(cert, ca_key):
     return x509.load_der_x509_certificate(der.replace(cert.signature, signature))
 
 
+# The two encodings of a Diffie-Hellman key: PKCS #3 and X9.42.
+DH_OIDS = {
+    "1.2.840.113549.1.3.1": bytes.fromhex("2a864886f70d010301"),
+    "1.2.840.10046.2.1": bytes.fromhex("2a8648ce3e0201"),
+}
+
+
+def _der(tag, *parts):
+    body = b"".join(parts)
+    size = len(body).to_bytes((len(body).bit_length() + 7) // 8)
+    return bytes([tag]) + (size if len(body) < 128 else bytes([0x80 + len(size)]) + size) + body
+
+
+def _der_integer(value):
+    return _der(0x02, value.to_bytes(value.bit_length() // 8 + 1))
+
+
+def with_dh_key(der, oid="1.2.840.113549.1.3.1"):
+    """Replace a certificate's key with a Diffie-Hellman key that takes seconds to load."""
+    cert = x509.load_der_x509_certificate(der)
+    prime = 2**4423 - 1
+    numbers = (prime, 2) if oid == "1.2.840.113549.1.3.1" else (prime, 2, prime // 2)
+    algorithm = _der(0x30, _der(0x06, DH_OIDS[oid]), _der(0x30, *map(_der_integer, numbers)))
+    new_key = _der(0x30, algorithm, _der(0x03, b"\0", _der_integer(4)))
+    old_key = cert.public_key().public_bytes(
+        serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
+    )
+    tbs = cert.tbs_certificate_bytes
+    fields = tbs[2 + (tbs[1] & 0x7F) :]  # after the tag and the long form of the length
+    return _der(0x30, _der(0x30, fields.replace(old_key, new_key)), der.partition(tbs)[2])
+
+
 def _signed(builder, signing_key, hash_algorithm, rsa_pss):
     sha1 = isinstance(hash_algorithm, hashes.SHA1)
     algorithm = hashes.SHA256() if sha1 or hash_algorithm is None else hash_algorithm

@@ -18,10 +18,11 @@ from plumtree_quic.security.cert_cache import (
     CertificateCache,
     SignatureVerdict,
 )
+from plumtree_quic.security.pki import identity
 from plumtree_quic.security.pki.credentials import QuicConfig
 from plumtree_quic.security.signatures import SignatureKind, Signer, key_id_of, update_kind
 from plumtree_quic.wire.relayed_keys import PUBLIC_KEY_BYTES, build_key_request
-from tests.rigs.pki import CLIENT, SERVER, Pki, make_key, utc
+from tests.rigs.pki import CLIENT, SERVER, Pki, make_key, utc, with_dh_key
 
 PKI = Pki("test", not_before=utc(days=-30))
 ME, A, B = (NodeId(f"spiffe://test/node/{name}") for name in ("me", "a", "b"))
@@ -864,6 +865,20 @@ def test_chain_that_would_fail_the_handshake_is_not_cached(name):
     assert len(cache) == 1
     if chain:
         assert cache.chain(key_id_of(chain[0])) is None
+
+
+@pytest.mark.parametrize("position", [0, 1], ids=["leaf", "intermediate"])
+def test_diffie_hellman_key_in_a_signers_chain_is_never_loaded(position, monkeypatch):
+    checked = []
+    is_supported = identity._is_supported_key
+    chain = list(member(issuer=PKI.authority("between")).chain)
+    chain[position] = with_dh_key(chain[position])
+    cache = Cache()
+    monkeypatch.setattr(
+        identity, "_is_supported_key", lambda key: checked.append(key) or is_supported(key)
+    )
+    assert not cache.add_chain(chain, 0.0)
+    assert str(checked[position]) == "key type 1.2.840.113549.1.3.1"
 
 
 @pytest.mark.parametrize("year", [b"0000", b"0001", b"1949", b"1970", b"9999"])

@@ -7,7 +7,6 @@ the zero byte that GnuTLS puts in front of about half of its EC keys.
 from typing import Any, cast
 
 from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.bindings.openssl.binding import Binding
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from OpenSSL import crypto
 
@@ -56,6 +55,9 @@ def _decrypt(pem: bytes, password: bytes) -> bytes:
     pyOpenSSL supplies passwords through a callback, which needs memory that is both writable and
     executable. SELinux and systemd's MemoryDenyWriteExecute forbid that, so pass a C string.
     """
+    # This module is undocumented, so a change to it must affect only encrypted keys.
+    from cryptography.hazmat.bindings.openssl.binding import Binding
+
     ffi: Any = Binding.ffi
     lib: Any = Binding.lib
     pem_buffer = ffi.from_buffer(pem)

@@ -5,8 +5,7 @@ it derives the key ID that the publisher signed. There is no classical fallback:
 node exchanges keys only over its own links.
 """
 
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.backends import default_backend
+from cryptography.exceptions import InvalidTag, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hpke
 from cryptography.hazmat.primitives.asymmetric import mlkem, x25519
 
@@ -23,7 +22,11 @@ PrivateKey = hpke.MLKEM768X25519PrivateKey
 
 def is_supported() -> bool:
     """Whether the other functions work. `cryptography` needs OpenSSL 3.5 or later for ML-KEM."""
-    return bool(default_backend().mlkem_supported())
+    try:
+        mlkem.MLKEM768PrivateKey.generate()
+    except UnsupportedAlgorithm:
+        return False
+    return True
 
 
 def generate_key_pair() -> tuple[PrivateKey, bytes]:
