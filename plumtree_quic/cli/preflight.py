@@ -139,6 +139,7 @@ def run_checks(settings: Settings, timeout_s: float = 5.0) -> Iterator[Finding]:
         if settings.node.policy is not None:
             yield from _check_policy(settings.node.policy, settings, credentials, declarations)
     yield from _check_optional_packages(settings)
+    can_dial = yield from _check_quic(settings)
     yield from _check_tracing(settings)
     own_pids = [] if credentials is None else list(_find_own_pids(settings.node, credentials))
     addresses = yield from _check_port(settings.node, own_pids)
@@ -150,7 +151,8 @@ def run_checks(settings: Settings, timeout_s: float = 5.0) -> Iterator[Finding]:
     yield from _check_store(settings)
     if settings.node.socket_group:
         yield _check_socket_groups(settings)
-    max_rtt_s = yield from _check_seeds(settings, addresses, credentials, timeout_s)
+    dialer = credentials if can_dial else None
+    max_rtt_s = yield from _check_seeds(settings, addresses, dialer, timeout_s)
     if max_rtt_s is not None:
         yield from _check_timeouts(settings.config, max_rtt_s)
     yield _check_open_files()
@@ -596,10 +598,21 @@ def _check_optional_packages(settings: Settings) -> Iterator[Finding]:
         if missing:
             message = f"{', '.join(missing)} not installed"
             yield Finding("packages", Severity.FAILURE, message, system.install_hint(extra))
+
+
+def _check_quic(settings: Settings) -> Generator[Finding, None, bool]:
+    """Run the self-tests of a starting node. Return whether handshakes can be trusted."""
+    try:
+        self_test()
+    except ConfigError as error:
+        yield _failure_from_error("self-test", error)
+        return False
+    yield _passed("self-test", "handshakes reject invalid certificates")
     try:
         choose_engine(settings.config.engine)
     except ConfigError as error:
         yield _failure_from_error("packages", error)
+    return True
 
 
 def _check_tracing(settings: Settings) -> Iterator[Finding]:
@@ -741,8 +754,6 @@ def _check_seeds(
     if not seeds:
         yield _passed("seed", "none: this node waits for others to join it")
         return None
-    if credentials is not None:
-        self_test()
     max_rtt_s = None
     with ThreadPoolExecutor(MAX_CONCURRENT_DIALS) as pool:
         targets = list(pool.map(partial(_resolve_seed, local), seeds))
@@ -799,7 +810,7 @@ def _dial_seed(
 ) -> tuple[Finding, float | None]:
     check = "seed"
     if credentials is None:
-        fix = "correct the certificate first"
+        fix = "correct the failures above first"
         return Finding(check, Severity.WARNING, f"{seed} resolves, but was not dialed", fix), None
     handshake = partial(
         dial,

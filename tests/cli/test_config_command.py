@@ -27,7 +27,7 @@ from plumtree_quic.cli import preflight
 from plumtree_quic.cli.main import run
 from plumtree_quic.cli.preflight import Finding, Severity, check_clock, check_socket_buffers
 from plumtree_quic.config import StorageConfig
-from plumtree_quic.net.engine import qh3
+from plumtree_quic.net.engine import qh3, selftest
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.pki import credentials
 from plumtree_quic.security.pki.credentials import ExposedKey, OversizedChain
@@ -784,6 +784,18 @@ def test_unsynchronized_clock_warns():
     for is_synchronized in (False, None):
         assert check_clock(is_synchronized).severity is Severity.WARNING
         assert "chrony" in check_clock(is_synchronized).fix
+
+
+@pytest.mark.parametrize("seeds", [[], ["--seed", "127.0.0.1:9"]], ids=["alone", "with a seed"])
+def test_aioquic_with_which_no_node_starts_fails(capsys, monkeypatch, seeds):
+    assert run_check(capsys)["self-test"][0][0] == "pass"
+    selftest.self_test.cache_clear()
+    monkeypatch.setattr("aioquic.__version__", "1.12.0")
+    findings = run_check(capsys, *seeds)
+    [(verdict, text)] = findings["self-test"]
+    assert verdict == "failure"
+    assert "pip install aioquic==" in text
+    assert ("was not dialed" in findings["seed"][0][1]) == bool(seeds)
 
 
 def test_missing_packet_engine_fails(capsys, monkeypatch):
