@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from plumtree_quic import structs
 from plumtree_quic.concurrency.fork import is_disowned, setup_lock
 from plumtree_quic.concurrency.loop_thread import running_loop
+from plumtree_quic.concurrency.main_guard import check_not_importing_main
 from plumtree_quic.concurrency.signals import restored_in_children
 from plumtree_quic.concurrency.stepping import call_main
 from plumtree_quic.concurrency.tasks import spawn
@@ -146,6 +147,7 @@ def run(node: "Node", runtime: "NodeRuntime", main: Main | None, lifespan: Lifes
             check_function("main", main)
         if lifespan is not None:
             check_lifespan(lifespan)
+        check_not_importing_main()  # before `lifespan` acquires anything
         if threading.current_thread() is not threading.main_thread():
             raise LocalProtocolError(
                 "call run() in the main thread, which is the only one that receives signals; "

@@ -15,4 +15,5 @@ async def bill(order: bytes) -> None:
     print("billed", order.decode(), flush=True)
 
 
-node.run()
+if __name__ == "__main__":
+    node.run()

@@ -41,4 +41,5 @@ async def serve() -> None:
         await runner.cleanup()
 
 
-node.run(serve)
+if __name__ == "__main__":
+    node.run(serve)

@@ -15,4 +15,5 @@ async def bill(message: Message) -> None:
     print("billed", message.payload, flush=True)
 
 
-node.run()
+if __name__ == "__main__":
+    node.run()
