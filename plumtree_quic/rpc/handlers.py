@@ -48,7 +48,7 @@ from plumtree_quic.observe.calls import CallStats
 from plumtree_quic.rpc.builtins import Builtin, Builtins
 from plumtree_quic.rpc.handler_state import Handler, IncomingRequest
 from plumtree_quic.rpc.scheduler import Scheduler
-from plumtree_quic.runtime.callbacks import check_reply, encode_failure
+from plumtree_quic.runtime.replies import check_reply, encode_failure, new_reference
 
 if TYPE_CHECKING:
     from plumtree_quic.api.spans import SpanFactory
@@ -456,9 +456,8 @@ class Handlers:
             error = check_signal(failure)
         if error is not None:
             # Includes a handler's own SystemExit: a caller must not be able to stop the node.
-            self._record_error(incoming, error)
             kind = DirectKind.FAILURE
-            payload = encode_failure(error)
+            payload = encode_failure(error, self._record_error(incoming, error))
             del error  # its traceback can refer to this frame
         caller = incoming.request.origin
         response = Direct(kind, incoming.seq, payload)
@@ -492,19 +491,21 @@ class Handlers:
         if incoming.span is not None:
             incoming.span.end()
 
-    def _record_error(self, incoming: IncomingRequest, error: BaseException) -> None:
+    def _record_error(self, incoming: IncomingRequest, error: BaseException) -> str:
+        """Count and log a failed call, and return its reference."""
+        reference = new_reference()
+        label = incoming.handler.label
         if incoming.span is not None:
             incoming.span.fail(error)
         if isinstance(error, RejectedPayload):
             incoming.count_failure("invalid")
-            label = f"handler {incoming.handler.label}"
-            self._failures.on_invalid_payload(label, incoming.request.origin, error)
-            return
+            self._failures.on_invalid_payload(f"handler {label}", incoming.request.origin, error)
+            return reference
         if isinstance(error, InterruptedBySignal):
             incoming.count_failure("unanswered")
-            text = "a call to handler %s was interrupted by a signal"
-            logger.warning(text, incoming.handler.label, extra={"event": "handler.unanswered"})
-            return
+            text = "a call to handler %s was interrupted by a signal (%s)"
+            logger.warning(text, label, reference, extra={"event": "handler.unanswered"})
+            return reference
         self._counters.handler_errors += 1
         incoming.count_failure("error")
         incoming.handler.stats.last_error = type(error).__name__
@@ -512,8 +513,9 @@ class Handlers:
         extra = {"event": "handler.error", "peer": incoming.request.origin}
         with contextlib.nullcontext() if incoming.span is None else incoming.span.as_current():
             logger.error(
-                "handler %s failed; continuing", incoming.handler.label, exc_info=error, extra=extra
+                "handler %s failed (%s); continuing", label, reference, exc_info=error, extra=extra
             )
+        return reference
 
     def _release_slot(self, incoming: IncomingRequest) -> None:
         if incoming.overdue_timer is not None:

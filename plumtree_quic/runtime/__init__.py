@@ -25,6 +25,7 @@ Errors are contained
   A faulty delegate is rejected at once         callbacks.py                 _check_delegate
   A callback's exception is logged, not raised  callbacks.py                 call
   A `validate` that raises rejects the message  callbacks.py                 accepts
+  An exception's text never reaches a caller    replies.py                   encode_failure
   A background task that crashes is restarted   supervisor.py                _on_done
 
 The other files:

@@ -15,11 +15,10 @@ from plumtree_quic.api.failures import Failures
 from plumtree_quic.api.message import Message
 from plumtree_quic.concurrency.tasks import call_deferring_tasks
 from plumtree_quic.concurrency.user_code import signature_of
-from plumtree_quic.config.arguments import check_bytes
-from plumtree_quic.errors import ConfigError, MessageTooLarge, RejectedPayload, quote
+from plumtree_quic.errors import ConfigError, quote
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.direct import DirectKind
-from plumtree_quic.wire import pack_failure
+from plumtree_quic.runtime.replies import check_reply, encode_failure, new_reference
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -87,8 +86,9 @@ class Callbacks:
         try:
             reply = check_reply(self._run("on_request", sender, payload), max_bytes)
         except _CALLBACK_ERRORS as error:
-            self._record_error("on_request", ())
-            return DirectKind.FAILURE, encode_failure(error)
+            reference = new_reference()
+            self._record_error("on_request", (), f" ({reference})")
+            return DirectKind.FAILURE, encode_failure(error, reference)
         return DirectKind.REPLY, reply
 
     def _run(self, name: str, *args: object) -> object:
@@ -99,23 +99,12 @@ class Callbacks:
             raise TypeError("the callback returned a coroutine, but callbacks are never awaited")
         return result
 
-    def _record_error(self, name: str, args: tuple[object, ...]) -> None:
+    def _record_error(self, name: str, args: tuple[object, ...], suffix: str = "") -> None:
         self.errors += 1
         extra = {"event": "delegate.error"}
         if args and isinstance(args[0], Message) and args[0].trace:
             extra["trace_id"] = args[0].trace[3:35]  # the trace ID within a W3C traceparent
-        logger.exception("Delegate.%s failed; continuing", name, extra=extra)
-
-
-def check_reply(reply: object, max_bytes: int) -> bytes:
-    """Validate a reply. Raises TypeError or MessageTooLarge, which the RPC caller receives."""
-    try:
-        checked = reply if type(reply) is bytes else check_bytes("reply", reply)
-    except ConfigError as error:
-        raise TypeError(str(error))
-    if len(checked) > max_bytes:
-        raise MessageTooLarge(f"reply of {len(checked)} bytes exceeds the limit of {max_bytes}")
-    return checked
+        logger.exception("Delegate.%s failed%s; continuing", name, suffix, extra=extra)
 
 
 def _overrides(delegate: Delegate | None, name: str) -> bool:
@@ -229,13 +218,3 @@ def _suggest_callback(name: str) -> str | None:
 def _normalize(name: str) -> str:
     """Normalize `name`, so that onDeliver and on_deliver compare equal."""
     return name.lower().replace("_", "")
-
-
-def encode_failure(error: BaseException) -> bytes:
-    """Encode an exception from user code as the payload of a FAILURE."""
-    try:
-        text = str(error)
-    except Exception:
-        text = "<exception str() failed>"
-    kind = "InvalidPayload" if isinstance(error, RejectedPayload) else type(error).__name__
-    return pack_failure(kind, text)

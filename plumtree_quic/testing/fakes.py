@@ -5,13 +5,14 @@ import time
 from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path
+from weakref import finalize
 
 from plumtree_quic.concurrency.loop_thread import running_loop
 from plumtree_quic.concurrency.user_code import current_call
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.config.arguments import check_count, check_flag, invalid_argument
 from plumtree_quic.driver.driver import make_driver
-from plumtree_quic.errors import LocalProtocolError, TimedOut
+from plumtree_quic.errors import CauseLog, LocalProtocolError, TimedOut
 from plumtree_quic.node.node import Node, runtime_of
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.pki.credentials import QuicConfig
@@ -55,6 +56,7 @@ def fake_nodes(count: int = 2, *, policy: PolicyRef = None, store: bool = False)
             "asyncio.run(test())"
         )
     world = World(0, IDEAL_NETWORK)
+    finalize(world, CauseLog().close)  # fake nodes need no shutdown
     nodes = list[Node]()
     token = make_driver.set(world.make_driver)
     try:

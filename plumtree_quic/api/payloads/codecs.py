@@ -22,7 +22,7 @@ from plumtree_quic.api.payloads.positions import Position
 from plumtree_quic.api.payloads.round_trip import Comparison, FieldPath, children
 from plumtree_quic.api.payloads.serializers import serializers_in
 from plumtree_quic.api.payloads.type_hints import UNTYPED_CONTAINERS
-from plumtree_quic.errors import ConfigError, InvalidPayload
+from plumtree_quic.errors import ConfigError, InvalidPayload, mark_public
 from plumtree_quic.system import install_hint
 
 MAX_FIELD_DEPTH = 8
@@ -117,7 +117,8 @@ class Codec:
         else:
             return value
         problem = f": {field} is missing or invalid" if field else ""
-        raise InvalidPayload(f"the payload is not a valid {_name_of(self._kind)}{problem}")
+        message = f"the payload is not a valid {_name_of(self._kind)}{problem}"
+        raise mark_public(InvalidPayload(message))
 
     def _attempt(self, payload: bytes) -> _Attempt:
         try:
