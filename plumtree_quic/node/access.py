@@ -2,11 +2,12 @@
 
 import time
 from collections.abc import Callable, Iterable
+from itertools import islice
 from weakref import WeakKeyDictionary
 
 import attrs
 
-from plumtree_quic.config.patterns import Topic
+from plumtree_quic.config.pattern_intersection import is_literal
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.driver.private.key_client import KeyClient
 from plumtree_quic.ids import NodeId, member_key
@@ -17,11 +18,14 @@ from plumtree_quic.pubsub.subscription import AnySubscription
 from plumtree_quic.runtime.reload import Reloader
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.private import key_wrap
+from plumtree_quic.security.private.readable import ReadRules
 from plumtree_quic.store.contract import StoredBundle
 
 # Long enough to notice an hourly job.
 MAX_PUBLISH_GAP_S = 7_200.0
 MAX_RECENT_TOPICS = 1_024
+# For each subscription. Health names only one, and counts the others.
+MAX_UNREADABLE_PATTERNS = 16
 
 
 @attrs.define(eq=False, repr=False)
@@ -39,6 +43,9 @@ class AccessMonitor:
     _denied_reads: RecurringProblems = attrs.Factory(lambda: RecurringProblems(WINDOW_S))
     # The topics that each wildcard subscription has lost.
     _lost: WeakKeyDictionary[AnySubscription, set[str]] = attrs.Factory(WeakKeyDictionary)
+    # The patterns of each subscription that the current policy leaves without a readable topic.
+    _unreadable: WeakKeyDictionary[AnySubscription, list[str]] = attrs.Factory(WeakKeyDictionary)
+    _read_rules: ReadRules | None = None
     # Private topics that the node has read, since two patterns can overlap in part.
     _recent_topics: dict[str, None] = attrs.Factory(dict)
     _member_digests: frozenset[bytes] = frozenset()
@@ -69,13 +76,15 @@ class AccessMonitor:
     def on_subscribe_denied(self, topics: str | Iterable[str] | None) -> None:
         """Record a denied subscription. A subscriber, local or a client's, keeps retrying it."""
         for topic in (topics,) if isinstance(topics, str) else topics or ():
-            if _is_literal(topic) and not self._may_read(topic):
+            if is_literal(topic) and not self._may_read(topic):
                 self._denied_reads.add(self._problem("read", topic), time.monotonic())
 
     def on_policy_changed(self, old: Policy) -> None:
         """Find the topics that the subscriptions have lost. Call this before they are failed."""
         new = self._driver.policy
         local_id = self._driver.node_id
+        self._read_rules = None
+        self._unreadable.clear()
 
         def is_lost(topic: str) -> bool:
             return old.may_read(local_id, topic) and not self._may_read(topic)
@@ -93,7 +102,7 @@ class AccessMonitor:
                 topics.update(filter(is_lost, filter(subscription.matches, newly_private)))
             for topic in filter(is_lost, subscription.patterns):
                 topics.add(topic)
-                if _is_literal(topic):
+                if is_literal(topic):
                     problem = self._problem("read", topic)
                     self._denied_reads.add(problem, time.monotonic(), is_certain=True)
             if topics:
@@ -101,15 +110,23 @@ class AccessMonitor:
 
     def update(self, now: float) -> None:
         """Refresh `problems`. Call once a second."""
-        lost = {topic for each, topics in self._lost.items() if each.is_open for topic in topics}
+        unreadable = self._unreadable_patterns()
+        # Restarting a subscriber, the advice for a lost topic, cannot fix an unreadable pattern.
+        lost = {
+            topic
+            for each, topics in self._lost.items()
+            if each.is_open and not self._unreadable.get(each)
+            for topic in topics
+        }
         denied = self._denied_reads.poll(now, lambda problem: self._may_read(problem.topic))
         failing = self._key_client.failing(now)
-        if denied or lost:
+        if denied or lost or unreadable:
             own_key = member_key(self._driver.node_id)
             others = (each for each in self._driver.members if each.is_live and each.key != own_key)
             self._member_digests = frozenset(each.record.policy_digest for each in others)
         self.problems = (
             *(self._problem("read", problem.topic) for problem in denied),
+            *(self._problem("pattern", each) for each in sorted(unreadable)),
             *(self._problem("wildcard", each) for each in sorted(lost) if not self._may_read(each)),
             *self._publishers.poll(now, self._has_policy_changed),
             *(
@@ -120,6 +137,20 @@ class AccessMonitor:
             ),
         )
         self.recent_rejections = self._publishers.describe_recent_rejections(now)
+
+    def _unreadable_patterns(self) -> set[str]:
+        """Return the subscribed patterns under which this node may read nothing."""
+        found: set[str] = set()
+        if not self._driver.policy.private_topics:
+            return found
+        if self._read_rules is None:
+            self._read_rules = ReadRules(self._driver.policy, self._driver.node_id)
+        for each in self._subscriptions:
+            if each not in self._unreadable:
+                patterns = filter(self._read_rules.allow_nothing_under, each.patterns)
+                self._unreadable[each] = list(islice(patterns, MAX_UNREADABLE_PATTERNS))
+            found.update(self._unreadable[each])
+        return found
 
     def _may_read(self, topic: str) -> bool:
         return self._driver.policy.may_read(self._driver.node_id, topic)
@@ -140,7 +171,3 @@ class AccessMonitor:
 
 def _missing_key_kind() -> str:
     return "key" if key_wrap.is_supported() else "direct key"
-
-
-def _is_literal(topic: str) -> bool:
-    return "*" not in topic or isinstance(topic, Topic)

@@ -18,6 +18,7 @@ from tests.rigs.topology import allow_only
 pytestmark = pytest.mark.slow
 
 GOOD, NO_READ = policy_text("ab"), policy_text("a")
+CRM_IS_PRIVATE = GOOD.replace('"hr.**"', '"hr.**", "crm.**"')
 NO_PUBLISH = GOOD + '[[deny]]\nidentities = ["/node/a"]\nmay = ["publish"]\ntopics = ["pay.eu"]\n'
 
 
@@ -109,11 +110,11 @@ async def test_status_healthz_and_metrics_show_the_problem(pair, reload):
 @pytest.mark.parametrize(
     ("pattern", "before", "after", "topic"),
     [
-        ("pay.*", GOOD, NO_READ, "pay.*"),
+        ("pay.*", GOOD, NO_READ + read_rule("b", "pay.us"), "pay.*"),
         ("**", GOOD, NO_READ, "pay.**"),
         ("*.eu", GOOD, NO_READ, "pay.eu"),
         ("pay.**", GOOD, GOOD + read_rule("b", "pay.us", "deny"), "pay.us"),
-        ("crm.*", GOOD, GOOD.replace('"hr.**"', '"hr.**", "crm.**"'), "crm.*"),
+        ("crm.*", GOOD, CRM_IS_PRIVATE + read_rule("b", "crm.us"), "crm.*"),
         ("crm.*", GOOD, GOOD.replace('"hr.**"', '"hr.**", "crm.eu"'), "crm.eu"),
     ],
     ids=["inside", "around", "overlapping", "one denied", "made private", "one made private"],
@@ -134,6 +135,49 @@ async def test_wildcard_that_loses_a_topic_is_reported(pair, reload, pattern, be
         with contextlib.closing(b.subscribe(pattern)):
             await asyncio.sleep(2)
             assert b.health().reasons == ()
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"group": "workers"}, {"name": "durable", "ack": "manual"}]
+)
+@virtual
+async def test_pattern_without_a_readable_topic_is_reported_until_a_reload(pair, reload, options):
+    received = []
+
+    async def receive(message):
+        received.append(message.topic)
+
+    async with pair(NO_READ, NO_READ) as (a, b):
+        b.subscriber(["news.*", "pay.*"], receive, **options)
+        await asyncio.sleep(2)
+        assert "may not read any topic that matches 'pay.*'" in only_reason(b)
+        assert 'may = ["read"]' in only_reason(b)
+        await reload("a", GOOD)
+        await reload("b", GOOD)
+        assert b.health().reasons == ()
+        await publish(a, 1, 5)
+        assert received == ["pay.eu"]
+        await reload("b", NO_READ)
+        assert "may not read any topic that matches 'pay.*'" in only_reason(b)
+
+
+@virtual
+async def test_unreadable_pattern_counts_only_while_it_is_subscribed(pair):
+    async with pair(NO_READ, NO_READ) as (_, b):
+        with contextlib.closing(b.subscribe("pay.**")):
+            await asyncio.sleep(2)
+            assert "'pay.**'" in only_reason(b)
+        await asyncio.sleep(2)
+        assert b.health().reasons == ()
+
+
+@virtual
+async def test_pattern_with_one_readable_topic_is_healthy(pair):
+    policy = NO_READ + read_rule("b", "pay.us")
+    async with pair(policy, policy) as (a, b):
+        b.subscriber("pay.*", ignore)
+        await publish(a, 4, 11)
+        assert b.health().reasons == ()
 
 
 @virtual
