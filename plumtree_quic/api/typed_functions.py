@@ -12,7 +12,7 @@ from plumtree_quic.api.message import Message
 from plumtree_quic.api.payloads.type_hints import members_of
 from plumtree_quic.api.request import Request
 from plumtree_quic.concurrency.user_code import is_awaitable, name_of, signature_of
-from plumtree_quic.errors import ConfigError, InvalidPayload, RejectedPayload
+from plumtree_quic.errors import ConfigError, InvalidPayload, RejectedPayload, mark_public
 
 # An attribute of each wrapper. `functools.wraps` copies it to any decorator around that.
 _DECODES = "_plumtree_quic_decodes"
@@ -42,9 +42,10 @@ def with_decoding(
             return result
         try:
             return b"null" if result is None else encode_result(result)
-        except ConfigError:
+        except ConfigError as error:
             if isinstance(item, Message):
                 return b""  # nothing reads a subscriber's result, so it must not cause a retry
+            mark_public(error)  # it names types and fields, but no value
             raise
 
     async def reply_later(item: Message | Request, result: Awaitable[object]) -> bytes:

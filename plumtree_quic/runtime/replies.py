@@ -4,7 +4,7 @@ An exception's text can hold a password or a customer's data, and by default any
 handler. The caller therefore gets a random reference to the log record instead.
 """
 
-import secrets
+import os
 
 from plumtree_quic.config.arguments import check_bytes
 from plumtree_quic.errors import (
@@ -32,7 +32,7 @@ def check_reply(reply: object, max_bytes: int) -> bytes:
 
 def new_reference() -> str:
     """Return the text that identifies one failed call, in the log and for the caller."""
-    return f"reference {secrets.token_hex(8)}"
+    return f"reference {os.urandom(8).hex()}"
 
 
 def encode_failure(error: BaseException, reference: str) -> bytes:

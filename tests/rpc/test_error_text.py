@@ -124,6 +124,10 @@ async def returns_text(_request):
     return SECRET
 
 
+async def returns_no_order(_request: dict[str, str]) -> Order:
+    return Order(object())
+
+
 async def returns_too_much(_request):
     return bytes(PlumtreeConfig.lan().max_message_size + 1)
 
@@ -134,6 +138,7 @@ async def returns_too_much(_request):
         (typed(takes_order), "InvalidPayload", "count is missing or invalid"),
         (decodes_order, "InvalidPayload", "count is missing or invalid"),
         (returns_text, "TypeError", "must be bytes"),
+        (typed(returns_no_order), "ConfigError", "cannot encode"),
         (returns_too_much, "MessageTooLarge", "exceeds the limit"),
     ],
 )

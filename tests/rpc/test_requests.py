@@ -17,6 +17,7 @@ from plumtree_quic import (
     Node,
     NodeClosed,
     NoHandler,
+    PublicError,
     RemoteError,
     ReplyLost,
     TimedOut,
@@ -106,11 +107,9 @@ async def test_error_type_shows_whether_the_handler_ran(pki):
         call = functools.partial(a.request, b.id, b"?")
         with pytest.raises(NoHandler, match="'nothing' of spiffe://test/node/b"):
             await call(handler="nothing")
-        with pytest.raises(RemoteError, match=r"KeyError: 'tea' \(handler 'fail' of") as failed:
+        with pytest.raises(RemoteError, match=r"KeyError: ref.* \(handler 'fail' of") as failed:
             await call(handler="fail")
-        assert (failed.value.kind, failed.value.text, failed.value.origin) == (
-            "KeyError", "'tea'", b.id
-        )  # fmt: skip
+        assert (failed.value.kind, failed.value.origin) == ("KeyError", b.id)
         with pytest.raises(TimedOut, match="may have run"):
             await call(0.3, handler="wait")
         started.clear()
@@ -220,7 +219,7 @@ async def test_pending_requests_fail_when_the_node_closes(pki):
 
 
 async def test_unprintable_exception_is_reported_and_frees_its_slot(pki):
-    class Unprintable(Exception):
+    class Unprintable(PublicError):
         def __str__(self):
             raise ValueError
 

@@ -160,7 +160,7 @@ async def test_one_client_span_covers_a_failover(pki, traced, monkeypatch):
 async def test_failure_is_recorded_without_the_payload_that_it_quotes(pki, traced):
     async with cluster(pki, "ab", tracer=traced.tracer) as (a, b):
         b.handler("price", lambda request: int(request.payload))
-        with traced.span("root"), pytest.raises(RemoteError, match="secret"):
+        with traced.span("root"), pytest.raises(RemoteError, match="ValueError"):
             await a.request(b.id, b"secret", handler="price", headers={"token": "secret"})
     assert traced.errors("price") == [("CLIENT", "RemoteError"), ("SERVER", "ValueError")]
     assert "secret" not in traced.exported()

@@ -6,7 +6,7 @@ import unittest.mock
 
 import pytest
 
-from plumtree_quic import ConfigError, Delegate, PlumtreeConfig, RemoteError, wire
+from plumtree_quic import ConfigError, Delegate, PlumtreeConfig, PublicError, RemoteError, wire
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.messages.direct import Direct, DirectKind
 from plumtree_quic.runtime.callbacks import Callbacks
@@ -158,7 +158,7 @@ class Responder(Delegate):
                 return None
             case b"large":
                 return bytes(100_000)
-        raise ValueError("no such item:\n\x1b[2J")
+        raise PublicError("no such item:\n\x1b[2J")
 
 
 async def test_caller_gets_any_bytes_like_reply_or_a_remote_error(pki):
@@ -168,7 +168,7 @@ async def test_caller_gets_any_bytes_like_reply_or_a_remote_error(pki):
             (b"text", "TypeError", "of type str"),
             (b"nothing", "TypeError", "of type NoneType"),
             (b"large", "MessageTooLarge", "100000 bytes"),
-            (b"raise", "ValueError", r"no such item:\\n\\x1b"),
+            (b"raise", "PublicError", r"no such item:\\n\\x1b"),
         ):
             with pytest.raises(RemoteError, match=pattern) as raised:
                 await a.request(b.id, payload)
