@@ -1,8 +1,8 @@
-"""Fork safety: prevents a child process from using the nodes that its parent started.
+"""Prevents a child process from using the nodes that its parent started, or starting them again.
 
-A child inherits a copy of each node, but not the threads and event loop that drive it. The copy
-cannot send anything, yet it would hold the parent's sockets and files open. The child closes them
-and "disowns" the copy: it replaces the copy's class with one that raises on every use.
+A forked child inherits a copy of each node, but not the threads and event loop that drive it. The
+copy cannot send anything, yet it would hold the parent's sockets and files open. The child closes
+them and "disowns" the copy: it replaces the copy's class with one that raises on every use.
 """
 
 import contextlib
@@ -10,6 +10,7 @@ import logging  # noqa: F401 - see the end of this file
 import os
 import socket
 import stat
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable
@@ -56,6 +57,21 @@ _fork_hooks: dict[
 ] = {}
 # The (device, inode) of each file that the parent had open at the time of the fork.
 _inherited_inodes: set[tuple[int, int]] = set()
+
+
+def check_not_importing_main() -> None:
+    """Raise LocalProtocolError, in any thread, while multiprocessing imports the main module.
+
+    It does so in each child that it has not forked directly. An unguarded node would join under the
+    service's identity there, and take its requests and jobs.
+    """
+    # The copy becomes `__main__` once it is imported. In the parent, the name is only an alias.
+    copy = sys.modules.get("__mp_main__")
+    if getattr(copy, "__name__", "") == "__mp_main__" and copy is not sys.modules.get("__main__"):
+        raise LocalProtocolError(
+            "multiprocessing is importing this program in a child process, which would start a "
+            'second node; put the code that starts the node under `if __name__ == "__main__":`'
+        )
 
 
 def register_fork_hook(owner: object, after_fork: _ForkHook) -> None:

@@ -10,9 +10,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from plumtree_quic import structs
-from plumtree_quic.concurrency.fork import is_disowned, setup_lock
+from plumtree_quic.concurrency.fork import check_not_importing_main, is_disowned, setup_lock
 from plumtree_quic.concurrency.loop_thread import running_loop
-from plumtree_quic.concurrency.main_guard import check_not_importing_main
 from plumtree_quic.concurrency.signals import restored_in_children
 from plumtree_quic.concurrency.stepping import call_main
 from plumtree_quic.concurrency.tasks import spawn
