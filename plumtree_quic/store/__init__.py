@@ -2,5 +2,6 @@
 
 `contract` defines the interface. `memory` implements it for the lifetime of the process, and
 `sqlite` on disk, with transactions in `sqlite_writer` and the file format in `sqlite_schema`.
-Both keep unacknowledged messages for longer, as `overdue` describes.
+Both keep unacknowledged messages for longer, as `overdue` describes. `sqlite_eraser` removes
+deleted data from the files.
 """

@@ -18,7 +18,7 @@ import pytest
 
 from plumtree_quic import ConfigError, HealthStatus, PlumtreeConfig, StoreError, TimedOut
 from plumtree_quic.node import status
-from plumtree_quic.store import sqlite
+from plumtree_quic.store import sqlite, sqlite_eraser
 from plumtree_quic.store.interest import Interest
 from plumtree_quic.store.sqlite import SqliteStore
 from tests.rigs import nodes
@@ -29,6 +29,7 @@ from tests.rigs.pki import Pki
 from tests.rigs.store import Driven, opened, signed, sqlite_store
 from tests.rigs.waiting import WAIT_S, until
 from tests.rigs.workers import Worker
+from tests.store.test_erasure import card, cards_on_disk, old_release
 from tests.store.test_outbox import STREAM, recovered
 
 ROOT = Path(__file__).parents[2]
@@ -198,6 +199,31 @@ def another_file_takes_whatever_the_store_frees(volume):
             assert len(offsets(driven)) == 20
         shutil.rmtree(volume / "store")
         (volume / "log").unlink()
+
+
+@scenario
+def deletion_larger_than_the_log_is_committed_and_erased(volume):
+    sqlite_eraser.ERASE_DELAY_S = 0.01
+    with opened(sqlite_store(volume, **LIMITS)) as driven:
+        for number in range(1, 61):
+            bundle = signed(number, payload=card(number, 50_000))
+            assert is_committed(driven, driven.put(bundle)[0])
+        asyncio.run(until(lambda: driven.store._eraser.timeout_s is None))
+        take_free_space(volume)
+        assert is_committed(driven, driven.store.forget(STREAM))
+        asyncio.run(until(lambda: not cards_on_disk(volume)))
+
+
+@scenario
+def old_store_is_erased_without_free_space(volume):
+    with old_release(volume) as driven:
+        for number in range(1, 61):
+            bundle = signed(number, payload=card(number, 50_000))
+            assert is_committed(driven, driven.put(bundle)[0])
+    take_free_space(volume)
+    assert len(cards_on_disk(volume)) > 12
+    with opened(sqlite_store(volume, **LIMITS)) as driven:
+        assert cards_on_disk(volume) == set(offsets(driven)) == set(range(49, 61))
 
 
 def fill_outbox(driven, size):

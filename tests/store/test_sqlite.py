@@ -19,6 +19,7 @@ from plumtree_quic.errors import StoreError
 from plumtree_quic.store import sqlite, sqlite_schema, sqlite_writer
 from plumtree_quic.store.contract import READERS_MAX, ReaderState
 from plumtree_quic.store.sqlite import SqliteStore
+from plumtree_quic.store.sqlite_eraser import Eraser
 from plumtree_quic.store.sqlite_space import DiskSpace
 from plumtree_quic.wire import parse_bundle
 from tests.rigs.broadcast import key, node
@@ -368,9 +369,10 @@ def test_commit_that_drops_a_corrupt_row_reports_correct_sizes(tmp_path):
         closing(sqlite_schema.connect_writer(path, "full", sqlite3.connect)) as db,
         (tmp_path / "store.db.lock").open("wb") as lock,
         closing(DiskSpace(db, path, lock.fileno())) as space,
+        closing(Eraser(db, path)) as eraser,
     ):
         limits = sqlite_writer.Limits(1_000.0, 10, 1 << 20)
-        writer = sqlite_writer.SqliteWriter(db, path, limits, space, parse_bundle)
+        writer = sqlite_writer.SqliteWriter(db, path, limits, space, eraser, parse_bundle)
         # The writer thread batches queued calls, so share the transaction with another call.
         outcome = writer.apply([lambda w: w.drop_corrupt(2), lambda w: w.mark_seen(O1, 4, 4)], 1)
         assert (outcome.corrupt, outcome.sizes.bundles, outcome.sizes.messages) == (1, 2, 2)
