@@ -2,7 +2,8 @@
 
     python group_member.py NAME SEED [KEEPERS]     (with the files of a `Site` in this directory)
 
-KEEPERS makes the group durable. If the file "keyless" exists, it has no key.
+KEEPERS names the keepers. If the file "keyless" exists, the group has no key. If the file "plain"
+exists, it is not durable.
 
 It appends the start and the end of each call to the file "calls", which all replicas share.
 Commands on stdin:
@@ -25,7 +26,9 @@ TOPICS = ("orders", "pay.eu")
 SLOW_S = 0.5
 
 
-async def main(name: str, seed: str, keepers: str = "", *, is_keyless: bool) -> None:
+async def main(
+    name: str, seed: str, keepers: str = "", *, is_keyless: bool, is_plain: bool
+) -> None:
     loop, lines = asyncio.get_running_loop(), asyncio.StreamReader()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
     calls = os.open("calls", os.O_WRONLY | os.O_APPEND)
@@ -33,6 +36,8 @@ async def main(name: str, seed: str, keepers: str = "", *, is_keyless: bool) -> 
     config = PlumtreeConfig.lan(max_message_size=1 << 20)
     node = Node(quic, config, listen="127.0.0.1:0", seeds=[seed], policy="policy.toml")
     durability = {"durable": True, "keepers": keepers} if keepers else {}
+    if is_plain:
+        durability = {"durable": False}
     order = {"order": "fifo", "key": lambda message: message.headers["key"]}
     options = durability | ({} if is_keyless else order)
     work_s = SLOW_S
@@ -56,4 +61,5 @@ async def main(name: str, seed: str, keepers: str = "", *, is_keyless: bool) -> 
 
 
 if __name__ == "__main__":
-    asyncio.run(main(*sys.argv[1:], is_keyless=os.path.exists("keyless")))
+    flags = {"is_keyless": os.path.exists("keyless"), "is_plain": os.path.exists("plain")}
+    asyncio.run(main(*sys.argv[1:], **flags))

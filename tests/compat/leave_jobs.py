@@ -37,6 +37,7 @@ topics = ["pay.**"]
 """
 # The last one is split into chunks.
 JOBS = [b"0", b"1", b"2", b"3", b"4", b"5".ljust(70_000)]
+FAILED = (1, 5)
 VALIDITY = {
     "not_before": datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC),
     "not_after": datetime.datetime(9999, 1, 1, tzinfo=datetime.UTC),
@@ -51,12 +52,14 @@ class Shop:
     Attributes:
         calls: the numbers of the jobs that replicas have finished.
         failing: the numbers of the jobs that replicas fail.
+        durability: the arguments with which replicas say where their jobs are kept.
     """
 
     def __init__(self, folder, *, ca_name, also_trusted=b""):
         self.folder = folder
         self.calls = []
         self.failing = set()
+        self.durability = {"durable": True, "keepers": KEEPERS}
         pki = Pki(common_name=ca_name, **VALIDITY)
         (folder / "ca.crt").write_bytes(pki.ca_pem + also_trusted)
         (folder / "policy.toml").write_text(POLICY)
@@ -86,9 +89,8 @@ class Shop:
 
     def replica(self, seed):
         node = self.node("billing", seeds=[seed.address])
-        options = {"replicas": REPLICAS, "durable": True, "keepers": KEEPERS, "retries": 0}
 
-        @node.subscriber(TOPICS, group=GROUP, **options)
+        @node.subscriber(TOPICS, group=GROUP, replicas=REPLICAS, retries=0, **self.durability)
         async def bill(message):
             if int(message.payload) in self.failing:
                 raise ValueError("declined")
@@ -120,6 +122,12 @@ async def ledger(shop):
         return public + await publish(web, "pay.eu", range(10, 15))
 
 
+async def durable(shop):
+    """Like `ledger`, for a group that names no keepers."""
+    shop.durability = {"durable": True}
+    return await ledger(shop)
+
+
 async def declared(shop):
     """A publisher has declared the group, and has JOBS in its outbox."""
     async with shop.web(is_declared=True) as web:
@@ -138,7 +146,17 @@ async def keeper(shop):
     return ids
 
 
-KINDS = {each.__name__: each for each in (messages, ledger, declared, keeper)}
+async def failed(shop):
+    """A keeper has confirmed JOBS. Those in FAILED have failed, and the others are finished."""
+    ids = await keeper(shop)
+    shop.failing = set(FAILED)
+    async with shop.keeper() as node, shop.replica(node):
+        while await node.pending(GROUP) or len(await node.failed(GROUP)) < len(FAILED):
+            await asyncio.sleep(0.05)
+    return [ids[number] for number in FAILED]
+
+
+KINDS = {each.__name__: each for each in (messages, ledger, durable, declared, keeper, failed)}
 
 
 async def generate(target: Path, scratch: Path, kind: str) -> None:
@@ -153,6 +171,6 @@ async def generate(target: Path, scratch: Path, kind: str) -> None:
 
 
 if __name__ == "__main__":
-    for name in sys.argv[2:] or ("ledger", "declared", "keeper"):
+    for name in sys.argv[2:] or [kind for kind in KINDS if kind != "messages"]:
         with tempfile.TemporaryDirectory() as directory:
             asyncio.run(generate(Path(sys.argv[1], name), Path(directory), name))

@@ -2,17 +2,20 @@
 
     python member.py NAME [SEED]        (with ca/ in the working directory)
 
+The variable ENGINE selects the packet engine.
+
 It prints its address, and every stored or received message. Commands on stdin:
 
     publish WORD  broadcast the word in every form
     request       send a request to every other member
-    groups        print each link's key exchange group
+    links         print each link's key exchange group, packet engine and wire version
 
 At EOF it leaves the cluster, and prints "ok" or the error counters that are not 0.
 """
 
 import asyncio
 import logging
+import os
 import sys
 from pathlib import Path
 
@@ -83,8 +86,9 @@ async def run_commands(node: Node, lines: asyncio.StreamReader) -> None:
     while line := (await lines.readline()).decode().split():
         if line[0] == "publish":
             await asyncio.gather(*(publish(node, line[1], form) for form in FORMS))
-        for peer in node.peers() if line[0] == "groups" else ():
+        for peer in node.peers() if line[0] == "links" else ():
             emit("group", peer.node_id.name, peer.key_exchange)
+            emit("link", peer.node_id.name, peer.engine, peer.version)
         for each in node.members() if line[0] == "request" else ():
             if each.node_id != node.id and each.state.name == "ALIVE":
                 reply = await node.request(each.node_id, b"ping")
@@ -95,6 +99,7 @@ async def main(name: str, *seeds: str) -> None:
     loop, lines = asyncio.get_running_loop(), asyncio.StreamReader()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
     config = PlumtreeConfig.lan(
+        engine=os.environ.get("ENGINE", "auto"),
         max_message_size=1 << 20,
         storage=StorageConfig(enabled=True),
         compression=CompressionConfig(enabled=name in "ad"),

@@ -21,6 +21,14 @@ def test_both_versions_merge_the_reports_of_a_mixed_run(released, tmp_path):
     assert now["delivered"] == now["expected"] == 101
 
 
+def test_reports_saved_by_0_9_0_are_merged(tmp_path):
+    stored = HERE / "stored-0.9.0-benchmark"
+    before = json.loads((stored / "expected.json").read_text())
+    now = run_cluster("--merge", stored / "reports.jsonl", cwd=tmp_path)
+    del before["warnings"]
+    assert {key: now[key] for key in before} == before
+
+
 def test_reports_saved_before_0_5_0_are_merged_and_plotted(tmp_path):
     # The output of two members of 0.4.0, and that release's `cluster --merge --json` of it.
     stored = HERE / "stored-0.4.0-benchmark"

@@ -67,11 +67,9 @@ async def test_neither_version_throttles_the_other(released, current, tmp_path):
         member(tmp_path, current, "new", await read(old)) as new,
     ):
         await read(new)
-        new.stdin.write(b"%d\n" % WAIT_S)
-        assert await read(new) == "3000"
-        # The last release sends a query for each call. Most fail, but the link must not suffer.
-        old.stdin.write(b"0.05\n")
-        await read(old)
+        for each in (new, old):
+            each.stdin.write(b"%d\n" % WAIT_S)
+            assert await read(each) == "3000"
         for each in (old, new):
             each.stdin.close()
             assert await read(each) == "0"

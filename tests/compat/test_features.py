@@ -225,6 +225,8 @@ async def test_upgraded_keepers_serve_a_released_replica(mixed, released):
 
 @pytest.mark.parametrize("durable", [False, None], ids=["plain", "default"])
 async def test_released_replica_gets_barriers_and_spares(mixed, released, monkeypatch, durable):
+    if durable is False:
+        (mixed.site.folder / "plain").touch()
     monkeypatch.setattr(horizon, "TIMEOUT_S", 0.0)
     reports = record_results(monkeypatch, PeerReplica, "start_report")
     handled = []

@@ -1,4 +1,4 @@
-"""The last release accepts the new fields of queue groups, and its encodings lack only those."""
+"""The last release keeps every field of queue groups, and encodings of 0.9.0 still decode."""
 
 import json
 import subprocess
@@ -7,23 +7,23 @@ import sys
 import attrs
 import pytest
 
-from tests.wire.test_job_fields import CODECS, EXAMPLES, EXTRA_HANDLERS, GOLDEN, HANDLERS, SETS
+from tests.compat.conftest import HERE
+from tests.wire.test_job_fields import CODECS, EXAMPLES, GOLDEN, SETS
 
-pytestmark = pytest.mark.slow
 REENCODE = """
 import json, sys
 from plumtree_quic import wire
-from plumtree_quic.wire import copies, groups, keepers, outbox
+from plumtree_quic.wire import copies, groups, job_stores, outbox
 
 data = {name: bytes.fromhex(text) for name, text in json.load(sys.stdin).items()}
 result = {
-    "offer": keepers.pack_offer(keepers.read_offer(data["offer"])),
-    "answer": keepers.pack_answer(keepers.read_answer(data["answer"])),
-    "claim": keepers.pack_claim(keepers.read_claim(data["claim"])),
+    "offer": job_stores.pack_offer(job_stores.read_offer(data["offer"])),
+    "answer": job_stores.pack_answer(job_stores.read_answer(data["answer"])),
+    "claim": job_stores.pack_claim(job_stores.read_claim(data["claim"])),
     "report": groups.pack_report(groups.read_report(data["report"])),
     "page": copies.pack_page(copies.read_page(data["page"])),
-    "ledger": keepers.pack_ledger(
-        keepers.read_ledger(data["ledger"]), keepers.read_ledger_sets(data["ledger"])
+    "ledger": job_stores.pack_ledger(
+        job_stores.read_ledger(data["ledger"]), job_stores.read_ledger_sets(data["ledger"])
     ),
     "declared": outbox.pack_declared(*outbox.read_declared(data["declared"])),
 }
@@ -32,7 +32,11 @@ print(json.dumps([handlers, {name: each.hex() for name, each in result.items()}]
 """
 
 
-def without_new_fields():
+def decode(encoded):
+    return {name: CODECS[name][1](bytes.fromhex(text)) for name, text in encoded.items()}
+
+
+def examples_without_the_fields_of_wire_1_8():
     def old_progress(rows):
         return tuple(each._replace(dead_lettered=(), kept=None) for each in rows)
 
@@ -63,7 +67,8 @@ def without_new_fields():
     }
 
 
-def test_released_decoders_ignore_only_the_new_fields(released, tmp_path):
+@pytest.mark.slow
+def test_released_decoders_keep_every_field(released, tmp_path):
     output = subprocess.check_output(
         [sys.executable, "-c", REENCODE],
         input=json.dumps({name: data.hex() for name, data in GOLDEN.items()}),
@@ -72,6 +77,11 @@ def test_released_decoders_ignore_only_the_new_fields(released, tmp_path):
         text=True,
     )
     handlers, encoded = json.loads(output)
-    assert handlers == [*HANDLERS, *EXTRA_HANDLERS]  # so a default group looks like a plain one
-    decoded = {name: CODECS[name][1](bytes.fromhex(text)) for name, text in encoded.items()}
-    assert decoded == without_new_fields()
+    assert tuple(handlers) == EXAMPLES["record"].handlers
+    assert decode(encoded) == {name: each for name, each in EXAMPLES.items() if name != "record"}
+
+
+def test_encodings_of_0_9_0_lack_only_the_later_fields():
+    # The golden bytes, as 0.9.0 encoded them again. Its stores hold such ledgers and declarations.
+    encoded = json.loads((HERE / "stored-0.9.0-job-fields.json").read_text())
+    assert decode(encoded) == examples_without_the_fields_of_wire_1_8()

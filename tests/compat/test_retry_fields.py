@@ -1,4 +1,4 @@
-"""The last release ignores the fields of a report that move retries."""
+"""The last release keeps the fields of a report that move retries."""
 
 import subprocess
 import sys
@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from plumtree_quic.wire.groups import pack_report, read_report
-from tests.wire.test_retry_fields import PLAIN, REPORT
+from tests.wire.test_retry_fields import REPORT
 
 REENCODE = """
 import sys
@@ -17,7 +17,7 @@ sys.stdout.buffer.write(pack_report(read_report(sys.stdin.buffer.read())))
 
 
 @pytest.mark.slow
-def test_released_decoder_ignores_only_those_fields(released, tmp_path):
+def test_released_decoder_keeps_those_fields(released, tmp_path):
     command = [sys.executable, "-c", REENCODE]
     data = subprocess.check_output(command, input=pack_report(REPORT), env=released, cwd=tmp_path)
-    assert read_report(data) == PLAIN
+    assert read_report(data) == REPORT

@@ -10,6 +10,7 @@ import pytest
 from tests.compat.conftest import HERE
 from tests.compat.rolling_member import LETTERS, TOPIC, fails
 from tests.compat.test_private_topics import Member
+from tests.rigs.marks import sweep
 from tests.rigs.site import Site
 from tests.rigs.waiting import WAIT_S, until
 
@@ -106,8 +107,11 @@ async def fleet(tmp_path):
         await member.kill()
 
 
-async def test_plain_group_becomes_durable(fleet, released, current):
-    await fleet.start(released, "worker#old", work={})
+@pytest.mark.parametrize(
+    "old_work", sweep([{}, {"durable": False}], ci=[{}]), ids=["same", "plain"]
+)
+async def test_group_is_replaced_by_a_default_one(fleet, released, current, old_work):
+    await fleet.start(released, "worker#old", work=old_work)
     for version, environ in {"old": released, "new": current}.items():
         await fleet.start(environ, f"web#{version}", publish=True)
         await fleet.start(environ, f"shop#{version}", publish=True, store=True)
@@ -134,17 +138,14 @@ async def test_group_with_keepers_and_dead_letters(fleet, released, current):
     await fleet.until_busy("web#new")
     await fleet.stop("worker#old")
     await fleet.update(current, "keeper#b")
-    updated_count = len(fleet.events("published"))
     await fleet.until_busy("web#new")
     states = await fleet.finish()
 
     published = fleet.jobs("published")
     assert fleet.jobs("ran") == published
     assert fleet.jobs("letter") == Counter(filter(fails, published))
-    # No group reads the letters. A worker or keeper of the release takes their jobs for handled.
-    must_be_listed = set(filter(fails, list(published)[updated_count:]))
-    assert must_be_listed
-    assert must_be_listed <= set(states["keeper#a"]["failed"]) <= fleet.jobs("letter").keys()
+    # No group reads the letters, so their jobs are listed as failed.
+    assert set(states["keeper#a"]["failed"]) == fleet.jobs("letter").keys()
     assert [each for each in fleet.alarms() if "retry or discard" not in each[1]] == []
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from plumtree_quic import SqliteStore, wire
 from tests.compat.conftest import HERE, stored_by
-from tests.compat.leave_jobs import GROUP, JOBS, Shop
+from tests.compat.leave_jobs import FAILED, GROUP, JOBS, Shop
 from tests.compat.test_stored import copy_state
 from tests.rigs.cancel_site import backlog, losses
 from tests.rigs.durable import kept
@@ -86,7 +86,25 @@ async def test_backlog_of_a_ledger_enters_the_outbox(reopen, is_declared):
         await assert_runs(shop, web, range(5, 15))
 
 
-@stored_by("0.8.0")
+@stored_by("0.9.0")
+async def test_backlog_runs_although_the_workers_have_dropped_durable(reopen):
+    """The jobs of 0.9.0 predate groups that are durable by default."""
+    shop, _ = reopen("durable")
+    shop.durability = {}
+    async with shop.web() as web:
+        await assert_runs(shop, web, range(5, 15))
+
+
+@stored_by("0.9.0")
+async def test_failed_jobs_of_a_keeper_are_listed_and_retried(reopen):
+    shop, ids = reopen("failed")
+    async with shop.keeper() as keeper:
+        assert [str(each.id) for each in await keeper.failed(GROUP)] == ids
+        assert await keeper.retry_failed(GROUP) == len(FAILED)
+        await assert_runs(shop, keeper, FAILED)
+
+
+@stored_by("0.8.0", ci=["0.8.0"])
 @pytest.mark.parametrize("kind", ["declared", "keeper"])
 async def test_jobs_in_a_released_store_are_listed_read_and_canceled(reopen, kind):
     shop, ids = reopen(kind)
