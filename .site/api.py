@@ -31,7 +31,7 @@ GROUPS = {
     "Errors": "PlumtreeError ConfigError CredentialsError LocalProtocolError MessageTooLarge "
     "NodeClosed NotAllowed RemoteProtocolError WireError IdentityError IdentityConflict LinkError "
     "NoHandler HandlerBusy NotSent JoinError RemoteError TimedOut QueueTimeout ReplyLost "
-    "NotCovered StoreError OutboxFull InvalidPayload GiveUp MapNotReady MapFull",
+    "NotCovered StoreError OutboxFull InvalidPayload GiveUp PublicError MapNotReady MapFull",
 }
 # Names that are imported from submodules, each with the page that runs their examples, if any.
 SUBMODULES = {

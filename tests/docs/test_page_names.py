@@ -70,7 +70,7 @@ def test_named_modules_and_scripts_exist(page):
     text = page.read_text()
     for module in re.findall(r"python -m ([\w.]+\w)", text):
         assert find_spec(module), module
-    for script in re.findall(r"(?<![\w/])scripts/\w+", text):
+    for script in re.findall(r"(?<![\w/])scripts/\w+(?:\.py)?", text):
         assert (ROOT / script).exists(), script
 
 
