@@ -7,10 +7,12 @@
 One thread plays the event loop: it puts bundles, with at most 8 MiB pending, and runs the store's
 callbacks. The store's two threads write and read. Each `synchronous` mode is measured with small
 and large bundles. "one at a time" waits for each commit before the next put, and so measures the
-disk's flush latency.
+disk's flush latency. "turnover" puts bundles into a full store, so that each evicts an old one,
+and includes the cost of erasing those. Only Linux reports the bytes written.
 """
 
 import argparse
+import itertools
 import json
 import os
 import queue
@@ -30,14 +32,15 @@ SMALL_BYTES = 256
 LARGE_BYTES = 60 << 10
 MAX_WAITING_BYTES = 8 << 20
 PAGE_BYTES = 1 << 20
+TURNOVER_COMMIT_BUNDLES = 20
 
 
 class Loop:
     """A store whose callbacks run on this thread."""
 
-    def __init__(self, path, synchronous):
+    def __init__(self, path, synchronous, messages_max=1 << 30):
         self.store = SqliteStore(
-            path, synchronous=synchronous, messages_max=1 << 30, bytes_max=1 << 40
+            path, synchronous=synchronous, messages_max=messages_max, bytes_max=1 << 40
         )
         self.posted = queue.SimpleQueue()
         self.through = 0
@@ -111,6 +114,30 @@ def write(path, synchronous, count, payload_bytes, single):
     return result
 
 
+def bytes_written():
+    """Return what this process has passed to write calls, or 0 if that is unknown."""
+    counters = Path("/proc/self/io")
+    return int(counters.read_text().split("wchar:")[1].split()[0]) if counters.exists() else 0
+
+
+def turnover(path, count, payload_bytes):
+    """Replace a store's contents four times with `count` bundles, and close it."""
+    capacity = max(1, count // 4)
+    loop = Loop(path, "full", messages_max=capacity)
+    prepared = bundles(1, capacity + count, payload_bytes)
+    loop.wait_for_commit(max(map(loop.put, prepared[:capacity])))
+    cpu_before_s = time.process_time()
+    written_before = bytes_written()
+    for batch in itertools.batched(prepared[capacity:], TURNOVER_COMMIT_BUNDLES, strict=False):
+        loop.wait_for_commit(max(map(loop.put, batch)))
+    loop.store.close()
+    return {
+        "payload_bytes": payload_bytes,
+        "cpu_us": round((time.process_time() - cpu_before_s) / count * 1e6, 1),
+        "written_bytes": (bytes_written() - written_before) // count,
+    }
+
+
 def read(path, payload_bytes):
     """Read the whole store page by page: by its only stream, then by store offset."""
     loop = Loop(path, "normal")
@@ -150,6 +177,12 @@ def show(result):
             f"  {row['by']:<7}{row['payload_bytes']:>7,} B {row['per_s']:>8,}/s"
             f" {row['mb_per_s']:>7.1f} MB/s"
         )
+    print(f"turnover, {TURNOVER_COMMIT_BUNDLES} per commit, per bundle")
+    for row in result["turnover"]:
+        print(
+            f"  {'full':<7}{row['payload_bytes']:>7,} B {row['cpu_us']:>8.1f} µs of CPU"
+            f" {row['written_bytes']:>9,} B written"
+        )
     opened = result["open"]
     print(
         f"open {opened['messages']:,} messages, with validation: {opened['seconds']:.2f} s"
@@ -167,7 +200,7 @@ def main():
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     sizes = {SMALL_BYTES: options.small, LARGE_BYTES: options.large}
-    result = {"writes": [], "reads": []}
+    result = {"writes": [], "reads": [], "turnover": []}
     with clean_exit(options.directory) as directory:
         for synchronous in ("full", "normal"):
             for payload_bytes, count in sizes.items():
@@ -177,6 +210,9 @@ def main():
                 )
         for payload_bytes in sizes:
             result["reads"] += read(directory / f"full-{payload_bytes}.db", payload_bytes)
+        for payload_bytes, count in sizes.items():
+            path = directory / f"turnover-{payload_bytes}.db"
+            result["turnover"].append(turnover(path, count, payload_bytes))
         path = directory / f"full-{SMALL_BYTES}.db"
         loop = Loop(path, "full")
         result["open"] = {
