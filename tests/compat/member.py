@@ -8,6 +8,7 @@ It prints its address, and every stored or received message. Commands on stdin:
 
     publish WORD  broadcast the word in every form
     request       send a request to every other member
+    fail          the same, but print the error of a request that makes the member raise
     links         print each link's key exchange group, packet engine and wire version
 
 At EOF it leaves the cluster, and prints "ok" or the error counters that are not 0.
@@ -25,6 +26,7 @@ from plumtree_quic import (
     Node,
     PlumtreeConfig,
     QuicConfig,
+    RemoteError,
     StorageConfig,
 )
 
@@ -62,6 +64,8 @@ def emit(*words: object) -> None:
 
 class Responder(Delegate):
     def on_request(self, sender: object, payload: bytes) -> bytes:
+        if payload == b"fail":
+            raise KeyError("secret")
         return payload.upper()
 
 
@@ -93,6 +97,11 @@ async def run_commands(node: Node, lines: asyncio.StreamReader) -> None:
             if each.node_id != node.id and each.state.name == "ALIVE":
                 reply = await node.request(each.node_id, b"ping")
                 emit("reply", each.node_id.name, reply.decode())
+        for peer in node.peers() if line[0] == "fail" else ():
+            try:
+                await node.request(peer.node_id, b"fail")
+            except RemoteError as error:
+                emit("error", peer.node_id.name, error.kind, error.text.split()[0])
 
 
 async def main(name: str, *seeds: str) -> None:

@@ -37,8 +37,6 @@ OPERATOR_PAGES = (
     "publisher-queues.md",
     "delivery.md",
 )
-# The upgrade steps tell users how to replace these.
-REMOVED = {"upgrading.md": {"is_plain", "parked_expired", "rows_unserved"}}
 CODE = re.compile(r"`([^`\n]+)`")
 
 class_source = cache(inspect.getsource)
@@ -59,7 +57,7 @@ def test_named_environment_variables_exist(page):
 def test_named_methods_and_attributes_exist(page):
     for owner, name in re.findall(r"`(?:await )?([A-Z]\w+)\.([a-z]\w*)", prose(page)):
         cls = getattr(plumtree_quic, owner, None)
-        if cls is not None and not hasattr(cls, name) and name not in REMOVED.get(page.name, ()):
+        if cls is not None and not hasattr(cls, name):
             # It may be an instance attribute.
             bases = [base for base in cls.__mro__ if base.__module__.startswith("plumtree_quic")]
             assert any(f"self.{name} = " in class_source(base) for base in bases), (owner, name)
@@ -118,7 +116,7 @@ async def test_fields_counters_and_arguments_on_operator_pages_exist(pki):
         named = set(re.findall(r"(?<![\w/.])[a-z]+(?:_[a-z0-9]+)+", codes))
         # Names in the page's code blocks are checked when the blocks run.
         own = set(re.findall(r"\w+", " ".join(block.text for block in blocks(page))))
-        assert named - known - own - REMOVED.get(name, set()) == set(), name
+        assert named - known - own == set(), name
 
 
 def test_quick_start_lists_every_extra():
