@@ -153,7 +153,8 @@ async def test_corrupt_or_newer_store_is_reported(site, caplog, statement):
 async def test_damaged_file_is_reported_and_keeps_its_log(site, caplog, content):
     await site.leave_killed()
     (site.state / "messages.db").write_bytes(content)
-    assert UNREADABLE in await report(site, caplog)
+    # The log has every page that the jobs need, but SQLite ignores the log of an empty file.
+    assert (HAS_JOBS if content else UNREADABLE) in await report(site, caplog)
 
 
 async def test_missing_index_of_the_log_is_not_created(site, caplog):
