@@ -20,9 +20,9 @@ MAX_TOPIC_CHARACTERS = 80
 _REASONS = {
     "read": "this node may not read {topic}, which a subscriber or map needs: allow `read` in its "
     "policy, or unsubscribe",
-    "pattern": "this node may not read any topic that matches {topic}, so its subscriber receives "
-    'nothing: give this node an [[allow]] rule with may = ["read"] for those topics, and no '
-    "[[deny]] rule, or unsubscribe",
+    "pattern": "this node may not read any topic that matches {topic}, so that pattern receives "
+    'nothing: add an [[allow]] rule with may = ["read"] for this node and those topics, remove any '
+    "[[deny]] rule for them, or unsubscribe",
     "wildcard": "this node may no longer read {topic}, so a wildcard subscriber skips it: allow "
     "`read` in its policy, or restart the subscriber to accept this",
     "publish": "this node {rejects} {origin} on {topic}: allow it to join and publish in "

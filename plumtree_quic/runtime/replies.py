@@ -15,7 +15,7 @@ from plumtree_quic.errors import (
     is_public,
     mark_public,
 )
-from plumtree_quic.wire import pack_failure
+from plumtree_quic.wire import pack_failure, read_failure
 
 
 def check_reply(reply: object, max_bytes: int) -> bytes:
@@ -38,10 +38,10 @@ def new_reference() -> str:
 def encode_failure(error: BaseException, reference: str) -> bytes:
     """Encode an exception from user code as the payload of a FAILURE."""
     kind = "InvalidPayload" if isinstance(error, RejectedPayload) else type(error).__name__
-    if not is_public(error):
-        CauseLog.record(reference, error)
-        return pack_failure(kind, reference)
     try:
-        return pack_failure(kind, str(error))
+        text = str(error) if is_public(error) else reference
     except Exception:
-        return pack_failure(kind, reference)  # a subclass's `__str__` has failed
+        text = reference  # a subclass's `__str__` has failed
+    payload = pack_failure(kind, text)
+    CauseLog.record(read_failure(payload), error)
+    return payload

@@ -149,8 +149,8 @@ async def test_invalid_payload_or_reply_explains_itself(handler, kind, text):
     assert SECRET not in failure.text
 
 
-async def test_fake_nodes_show_the_exception_as_the_cause():
-    error = OSError(SECRET)
+@pytest.mark.parametrize("error", [OSError(SECRET), OutOfStock("no tea\n" * 200)])
+async def test_fake_nodes_show_the_exception_as_the_cause(error):
     assert (await failure_of(raising(error))).__cause__ is error
 
 
@@ -170,7 +170,7 @@ async def test_only_an_open_test_cluster_shows_the_cause(monkeypatch):
         await net.converged()
         assert await cause() is error
         [log] = CauseLog._open
-        assert not log._errors
+        assert not any(log._errors.values())
         with monkeypatch.context() as patch:
             patch.setattr(CauseLog, "_open", set())
             assert await cause() is None
