@@ -12,7 +12,6 @@ release wrote it, is scanned in full when it opens. A failure to erase never fai
 """
 
 import contextlib
-import itertools
 import logging
 import os
 import sqlite3
@@ -34,9 +33,8 @@ ERASE_DELAY_S = 15.0
 DEADLINE_S = 60.0
 # Delay after an attempt that another process has blocked. After an error, it is ERASE_DELAY_S.
 BLOCKED_RETRY_S = 1.0
-# Delay until the next step: after a read of our own, or after STEP_PAGES.
+# Delay after a step that had to wait for a read of our own.
 STEP_INTERVAL_S = 0.02
-STEP_PAGES = 256
 # How long a read waits for the writer thread to take its step.
 MAX_READ_PAUSE_S = 1.0
 
@@ -86,16 +84,14 @@ class Eraser:
         """Erase what earlier runs have left. Call this after recovery."""
         self.track_changes()
         self._scans_next = not was_erased
-        self._warn_at = -inf
-        self._attempt(max_pages=None)
-        # A later scan would hold up writes, so leave a failed one to the next start.
-        self._has_missed_data |= self._scans_next
-        self._scans_next = False
+        self._attempt(may_wait=True)
 
     def finish(self) -> bool:
         """Erase before closing. Return whether the next start can skip its scan."""
         if self._due_at < inf:
-            self._attempt(max_pages=None)
+            if self._warn_at < inf:  # no retry follows, so warn unless that has been done
+                self._warn_at = -inf
+            self._attempt(may_wait=True)
         system.sync(self._db_fd)
         return self._due_at == inf and not self._has_missed_data
 
@@ -121,7 +117,7 @@ class Eraser:
         if self._is_reading:
             return
         try:
-            self._attempt(max_pages=STEP_PAGES)
+            self._attempt(may_wait=False)
         finally:
             self._may_read.set()
 
@@ -146,15 +142,15 @@ class Eraser:
         finally:
             self._db.execute("PRAGMA secure_delete = ON")
 
-    def _attempt(self, max_pages: int | None) -> None:
+    def _attempt(self, *, may_wait: bool) -> None:
         try:
-            self._erase(max_pages)
+            self._erase(may_wait=may_wait)
         except _Blocked:
             self._retry_after(BLOCKED_RETRY_S, "another process is using the file")
         except Exception as error:
             self._retry_after(ERASE_DELAY_S, redacted_message(error))
         else:
-            self._due_at = time.monotonic() + STEP_INTERVAL_S if self._log.stale_pages else inf
+            self._due_at = inf
 
     def _retry_after(self, delay_s: float, reason: str) -> None:
         now = time.monotonic()
@@ -169,13 +165,12 @@ class Eraser:
                 extra={"event": "store.not_erased", "reason": reason},
             )
 
-    def _erase(self, max_pages: int | None) -> None:
+    def _erase(self, *, may_wait: bool) -> None:
         db = self._db
         log = self._log
         log.read_commits()
         (busy_timeout_ms,) = db.execute("PRAGMA busy_timeout").fetchone()
-        # Only starting and closing, which erase all pages at once, may wait for a reader.
-        if max_pages is not None:
+        if not may_wait:
             db.execute("PRAGMA busy_timeout = 0")
         try:
             self._restart_log()
@@ -187,14 +182,22 @@ class Eraser:
                 # SQLite would write the erased bytes again from its cache.
                 db.execute("PRAGMA shrink_memory")
                 if self._scans_next:
-                    self._file.erase_all()
-                    self._scans_next = False
-                    log.stale_pages.clear()
-                numbers = list(itertools.islice(log.stale_pages, max_pages))
-                self._file.erase_pages(numbers)
-                log.stale_pages.difference_update(numbers)
+                    self._scan()
+                else:
+                    self._file.erase_pages(sorted(log.stale_pages))
+                log.stale_pages.clear()
         finally:
             db.execute(f"PRAGMA busy_timeout = {busy_timeout_ms}")
+
+    def _scan(self) -> None:
+        self._scans_next = False
+        try:
+            self._file.erase_all()
+        except Exception:
+            # Repeating it would hold up writes each time, so leave it to the next start.
+            self._has_missed_data = True
+            self._warn_at = -inf
+            raise
 
     def _restart_log(self) -> None:
         """Checkpoint the log, and make SQLite start it over, which takes a write."""

@@ -9,7 +9,7 @@ import shutil
 import sqlite3
 import threading
 import time
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from random import Random
 
 import pytest
@@ -123,7 +123,7 @@ def old_release(directory):
         return sqlite3.connect(*arguments, factory=Connection, **options)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Eraser, "_erase", lambda *_: None)
+        patch.setattr(Eraser, "_erase", lambda *_, **__: None)
         patch.setattr(Eraser, "finish", lambda _: False)
         with opened(sqlite_store(directory, connect=connect)) as driven:
             yield driven
@@ -210,8 +210,7 @@ def test_deleted_data_is_erased_without_a_further_write(tmp_path, soon, caplog, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
-def test_no_copy_of_a_moved_row_remains(tmp_path, soon, monkeypatch, seed):
-    monkeypatch.setattr(sqlite_eraser, "STEP_PAGES", 4)
+def test_no_copy_of_a_moved_row_remains(tmp_path, soon, seed):
     with opened(sqlite_store(tmp_path)) as driven:
         pending = churn(driven, seed)
         wait_until_erased(driven)
@@ -236,12 +235,24 @@ def test_erased_bytes_do_not_return_from_the_page_cache(tmp_path, only_at_close)
 
 
 @pytest.mark.slow
-def test_close_erases_what_is_not_due_yet(tmp_path, only_at_close, monkeypatch):
-    monkeypatch.setattr(sqlite_eraser, "STEP_PAGES", 1)
+def test_close_erases_what_is_not_due_yet(tmp_path, only_at_close):
     with opened(sqlite_store(tmp_path)) as driven:
         pending = churn(driven, seed=1)
     assert cards_on_disk(tmp_path) == pending
     assert_intact(tmp_path, pending)
+
+
+@pytest.mark.slow
+def test_one_step_erases_everything_however_much_has_changed(tmp_path, only_at_close, monkeypatch):
+    """Otherwise a busy store could make pages stale faster than it erases them."""
+    with opened(sqlite_store(tmp_path)) as driven:
+        pending = churn(driven, seed=1)
+        eraser = driven.store._eraser
+        monkeypatch.setattr(sqlite_eraser, "STEP_INTERVAL_S", 3_600)
+        eraser._due_at = 0
+        driven.store.expire(0)  # wakes the writer
+        until(lambda: eraser.timeout_s is None)
+        assert cards_on_disk(tmp_path) == pending
 
 
 def test_idle_store_neither_wakes_up_nor_writes(tmp_path, soon):
@@ -356,6 +367,41 @@ def test_old_store_is_erased_when_it_opens(tmp_path, only_at_close, seed):
     assert_intact(tmp_path, pending)
 
 
+def impatient_store(directory):
+    def connect(*arguments, **options):
+        return sqlite3.connect(*arguments, **options | {"timeout": 0})
+
+    return sqlite_store(directory, connect=connect)
+
+
+@contextmanager
+def foreign_read(directory):
+    with closing(sqlite3.connect(directory / "store.db")) as db:
+        db.execute("BEGIN")
+        db.execute("SELECT * FROM meta").fetchall()
+        yield db
+
+
+def test_reader_during_the_start_only_delays_the_scan(tmp_path, soon, caplog):
+    leave_old_store(tmp_path)
+    with foreign_read(tmp_path) as reader, opened(impatient_store(tmp_path)):
+        assert cards_on_disk(tmp_path) == {1, 2}
+        reader.rollback()
+        until(lambda: cards_on_disk(tmp_path) == {1})
+    assert events(caplog) == []
+
+
+def test_reader_during_the_close_is_reported(tmp_path, only_at_close, caplog):
+    with ExitStack() as stack, opened(impatient_store(tmp_path)) as driven:
+        put_job(driven.store, 1)
+        driven.settle()
+        stack.enter_context(foreign_read(tmp_path))
+        finish_jobs(driven.store, [1])
+    assert events(caplog) == ["store.not_erased"]
+    assert_intact(tmp_path, set())
+    assert cards_on_disk(tmp_path) == set()
+
+
 def test_store_is_scanned_once_and_again_after_a_rollback(tmp_path, monkeypatch):
     leave_old_store(tmp_path)
     assert_intact(tmp_path, {1})
@@ -398,8 +444,9 @@ def test_interrupted_scan_loses_nothing_and_is_repeated(tmp_path, monkeypatch, c
         monkeypatch.undo()
         put_job(driven.store, 3)
         driven.settle()
-    assert events(caplog) == ["store.not_erased"]
-    assert cards_on_disk(tmp_path) == {1, 2, 3}
+    # The first write precedes the scan, which this run can therefore still try.
+    assert events(caplog) == (["store.not_erased"] if good_writes else [])
+    assert cards_on_disk(tmp_path) == ({1, 2, 3} if good_writes else {1, 3})
     assert_intact(tmp_path, {1, 3})
     assert cards_on_disk(tmp_path) == {1, 3}
 
