@@ -8,7 +8,7 @@ import pytest
 from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.cli import names
 from plumtree_quic.cli.main import run
-from plumtree_quic.errors import ConfigError
+from plumtree_quic.errors import ConfigError, PublicError
 from tests.rigs.nodes import cluster
 from tests.rigs.waiting import until
 
@@ -18,7 +18,7 @@ async def request_command(pki, tmp_path):
     """Run the command against node a. Both a and b have handlers."""
 
     def fail(_request):
-        raise ValueError("no such item")
+        raise PublicError("no such item")
 
     async with contextlib.AsyncExitStack() as stack:
         a, b = await stack.enter_async_context(cluster(pki, "ab"))
@@ -61,7 +61,7 @@ async def test_all_calls_every_member_and_reports_failures(request_command, capf
     assert await request_command("x", "--handler=both", "--all") == 0
     output = capfd.readouterr()
     assert output.out == "spiffe://test/node/a here\n"
-    assert "spiffe://test/node/b: ValueError: no such item" in output.err
+    assert "spiffe://test/node/b: PublicError: no such item" in output.err
 
 
 async def test_members_lists_handlers_and_filters_by_short_name(request_command, tmp_path, capfd):
@@ -83,7 +83,7 @@ async def test_members_lists_handlers_and_filters_by_short_name(request_command,
 @pytest.mark.parametrize(("options", "status", "output"), [
     (["--handler=nobody"], 1, "no live member has a handler 'nobody'"),
     (["--handler=nobody", "--all"], 1, "no live member has a handler 'nobody'"),
-    (["--handler=fail"], 1, "ValueError: no such item"),
+    (["--handler=fail"], 1, "PublicError: no such item"),
     (["--handler=fail", "--all"], 1, "none of the 1 members replied"),
     (["--handler=price", "--to=spiffe://test/node/a"], 1, "does not exist"),
     (["--handler=both", "--to=spiffe://test/node/a", "--all"], 2, "mutually exclusive"),
