@@ -12,7 +12,6 @@ import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
-from typing import TypeVar
 
 import attrs
 
@@ -31,8 +30,6 @@ PAUSE_S = 0.03
 MIN_RATE_SHARE = 0.95
 # The utilization at which the cores count as saturated, as in `plumtree-quic cluster`.
 SATURATED = 0.8
-
-T = TypeVar("T")
 
 
 @attrs.frozen
@@ -272,7 +269,7 @@ async def start_all(
         }
 
 
-async def take_turns(
+async def take_turns[T](
     clusters: dict[str, T], run: Callable[[T], Awaitable[Result]], rounds: int
 ) -> Turns:
     """Run the systems in the order A B C, C B A, and so on, after one round of warm-up.

@@ -6,7 +6,7 @@ import json
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from plumtree_quic.admin.instance_jobs import InstanceJobs
 from plumtree_quic.api.failed import JobInfo
@@ -24,8 +24,6 @@ from plumtree_quic.errors import ConfigError, MessageTooLarge
 from plumtree_quic.node.node import Node, runtime_of
 
 _OWNER_THREADS = 4
-
-_T = TypeVar("_T")
 
 
 async def own_pages(node: Node, fields: dict[str, Any]) -> AsyncIterator[Page]:
@@ -92,7 +90,7 @@ class FailedJobCalls:
         while self._pools:
             self._pools.popitem()[1].shutdown()
 
-    def _in_thread(self, function: Callable[[], _T], *, is_owner: bool) -> asyncio.Future[_T]:
+    def _in_thread[T](self, function: Callable[[], T], *, is_owner: bool) -> asyncio.Future[T]:
         if is_owner not in self._pools:
             threads = _OWNER_THREADS if is_owner else 1
             self._pools[is_owner] = DaemonThreadPool(threads, "plumtree-quic failed jobs")

@@ -1,11 +1,8 @@
 """Reading a subscription in batches, shared by `Node` and the clients."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import TypeVar
 
 from plumtree_quic.config.arguments import check_count
-
-_T = TypeVar("_T")
 
 # One full bundle of small messages. Larger batches save no more CPU.
 DEFAULT_BATCH_SIZE = 1_024
@@ -16,15 +13,15 @@ def check_batch_size(max_size: object) -> int:
     return check_count("max_size", max_size, 1, "message")
 
 
-class AsyncBatches(AsyncIterator[list[_T]]):
+class AsyncBatches[T](AsyncIterator[list[T]]):
     """Yields the results of `read(max_size)`.
 
     Unlike an async generator, it can still be read after a read was canceled or `on_gap` raised.
     """
 
-    def __init__(self, read: Callable[[int], Awaitable[list[_T]]], max_size: int) -> None:
+    def __init__(self, read: Callable[[int], Awaitable[list[T]]], max_size: int) -> None:
         self._read = read
         self._max_size = check_batch_size(max_size)
 
-    async def __anext__(self) -> list[_T]:
+    async def __anext__(self) -> list[T]:
         return await self._read(self._max_size)

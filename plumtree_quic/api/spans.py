@@ -13,7 +13,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Self, TypeVar
+from typing import Self
 
 import attrs
 from opentelemetry import trace
@@ -48,7 +48,6 @@ logger = logging.getLogger("plumtree_quic")
 MAX_SPANS_PER_SECOND = 500
 
 Attributes = dict[str, str | int]
-_T = TypeVar("_T")
 
 
 @structs.define(eq=False)
@@ -114,7 +113,7 @@ class OpenSpan:
         except Exception:
             _log_error("end")
 
-    async def end_after(self, awaitable: Awaitable[_T]) -> _T:
+    async def end_after[T](self, awaitable: Awaitable[T]) -> T:
         """Await `awaitable`, and then end the span."""
         with self:
             return await awaitable

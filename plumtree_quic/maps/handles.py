@@ -11,7 +11,7 @@ from collections.abc import (
     ValuesView,
 )
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from plumtree_quic.api.map_reads import AsyncUpdates, BlockingUpdates, Changes, ValueReader, Watch
 from plumtree_quic.api.maps import SharedMapEntry, Values, check_key
@@ -22,10 +22,8 @@ from plumtree_quic.errors import InvalidPayload, NodeClosed
 if TYPE_CHECKING:
     from plumtree_quic.maps.copy import MapCopy
 
-_T = TypeVar("_T")
 
-
-class _MapReader(NotPicklable, Mapping[str, _T]):
+class _MapReader[T](NotPicklable, Mapping[str, T]):
     """Reads a map. `get_copy` returns the node's current copy, which a restart replaces."""
 
     def __init__(self, name: str, get_copy: Callable[[], "MapCopy"], values: Values) -> None:
@@ -33,7 +31,7 @@ class _MapReader(NotPicklable, Mapping[str, _T]):
         self._get_copy = get_copy
         self._values = values
 
-    def __getitem__(self, key: str) -> _T:
+    def __getitem__(self, key: str) -> T:
         copy = self._get_copy()
         while True:
             value = copy.values()[key]
@@ -43,9 +41,9 @@ class _MapReader(NotPicklable, Mapping[str, _T]):
                 if copy.values().get(key) is value:  # otherwise, the node's thread has changed it
                     raise
 
-    def _decode(self, copy: "MapCopy", key: str, value: bytes) -> _T:
+    def _decode(self, copy: "MapCopy", key: str, value: bytes) -> T:
         reader = copy.types.reader_for(self._values)
-        decoded: _T = reader.read(key, value)[1] if reader else self._values.decode(key, value)
+        decoded: T = reader.read(key, value)[1] if reader else self._values.decode(key, value)
         return decoded
 
     def __contains__(self, key: object) -> bool:
@@ -71,15 +69,15 @@ class _MapReader(NotPicklable, Mapping[str, _T]):
         items = values.copy().items()
         return {key: value for key, value in items if not reader.is_unreadable(key, value)}
 
-    def items(self) -> ItemsView[str, _T]:
+    def items(self) -> ItemsView[str, T]:
         """Return a snapshot of the keys and values, which is safe to iterate during changes."""
         return self._snapshot().items()
 
-    def values(self) -> ValuesView[_T]:
+    def values(self) -> ValuesView[T]:
         """Return a snapshot of the values."""
         return self._snapshot().values()
 
-    def _snapshot(self) -> dict[str, _T]:
+    def _snapshot(self) -> dict[str, T]:
         copy = self._get_copy()
         snapshot = {}
         for key, value in sorted(copy.values().copy().items()):
@@ -95,7 +93,7 @@ class _MapReader(NotPicklable, Mapping[str, _T]):
         return f"<{type(self).__name__} {self.name!r}>"
 
 
-class SharedMap(_MapReader[_T]):
+class SharedMap[T](_MapReader[T]):
     """A last-writer-wins map, of which this node holds a full copy. See `Node.shared_map`.
 
     It is a read-only `Mapping` with asynchronous methods for changes. Reads are local, and allowed
@@ -115,7 +113,7 @@ class SharedMap(_MapReader[_T]):
         """Wait until the current values have arrived. Raises TimedOut or NodeClosed."""
         await self._get_copy().wait_ready(check_timeout(timeout))
 
-    def entry(self, key: str) -> SharedMapEntry[_T] | None:
+    def entry(self, key: str) -> SharedMapEntry[T] | None:
         """Return a key's value, author and time, or None if it is not set.
 
         The author and time are those of the last write, even if its value is invalid. Unlike other
@@ -129,7 +127,7 @@ class SharedMap(_MapReader[_T]):
             self._decode(copy, key, value), copy.author_of(key), copy.time_of(key)
         )
 
-    async def put(self, key: str, value: _T, *, timeout: float | None = 30.0) -> None:  # noqa: ASYNC109
+    async def put(self, key: str, value: T, *, timeout: float | None = 30.0) -> None:  # noqa: ASYNC109
         """Set a key, once the map is ready. With a state directory, wait until it is on disk.
 
         Raises:
@@ -141,14 +139,14 @@ class SharedMap(_MapReader[_T]):
         """
         await self.put_many({check_key(key): value}, timeout=timeout)
 
-    async def put_many(self, values: Mapping[str, _T], *, timeout: float | None = 30.0) -> None:  # noqa: ASYNC109
+    async def put_many(self, values: Mapping[str, T], *, timeout: float | None = 30.0) -> None:  # noqa: ASYNC109
         """Set several keys with one disk write. Other members see them change one by one.
 
         If a key or value is invalid, or they do not fit, nothing is changed.
         """
         await self._get_copy().write(self._values.encode_all(values), timeout)
 
-    async def setdefault(self, key: str, value: _T, *, timeout: float | None = 30.0) -> None:  # noqa: ASYNC109
+    async def setdefault(self, key: str, value: T, *, timeout: float | None = 30.0) -> None:  # noqa: ASYNC109
         """Set a value that loses to every `put` or `delete` of the key, earlier or later.
 
         Use this instead of "put if missing": after a cold start, a copy can be loaded and still
@@ -162,7 +160,7 @@ class SharedMap(_MapReader[_T]):
         """Delete a key, whether or not it is set. See `put` for errors."""
         await self._get_copy().write({check_key(key): None}, timeout)
 
-    def watch(self, pattern: str = "**") -> AsyncIterator[tuple[str, _T | None]]:
+    def watch(self, pattern: str = "**") -> AsyncIterator[tuple[str, T | None]]:
         """Yield the current keys and values, then each change, until the node closes.
 
         The value of a deleted key is None. `pattern` selects keys as it would topics. A slow reader
@@ -188,11 +186,11 @@ async def _next_changes(copy: "MapCopy", watch: Watch) -> Changes | None:
         return None
 
 
-class BlockingSharedMap(_MapReader[_T]):
+class BlockingSharedMap[T](_MapReader[T]):
     """The blocking counterpart of `SharedMap`. `wait` runs a coroutine on the node's loop."""
 
     def __init__(
-        self, shared: SharedMap[_T], wait: Callable[[Coroutine[Any, Any, Any]], Any]
+        self, shared: SharedMap[T], wait: Callable[[Coroutine[Any, Any, Any]], Any]
     ) -> None:
         super().__init__(shared.name, shared._get_copy, shared._values)
         self._shared = shared
@@ -202,24 +200,24 @@ class BlockingSharedMap(_MapReader[_T]):
         """See `SharedMap.ready`."""
         self._wait(self._shared.ready(timeout))
 
-    def entry(self, key: str) -> SharedMapEntry[_T] | None:
+    def entry(self, key: str) -> SharedMapEntry[T] | None:
         """See `SharedMap.entry`. Any thread may call this."""
 
-        async def read() -> SharedMapEntry[_T] | None:
+        async def read() -> SharedMapEntry[T] | None:
             return self._shared.entry(key)
 
-        entry: SharedMapEntry[_T] | None = self._wait(read())
+        entry: SharedMapEntry[T] | None = self._wait(read())
         return entry
 
-    def put(self, key: str, value: _T, *, timeout: float | None = 30.0) -> None:
+    def put(self, key: str, value: T, *, timeout: float | None = 30.0) -> None:
         """See `SharedMap.put`."""
         self._wait(self._shared.put(key, value, timeout=timeout))
 
-    def put_many(self, values: Mapping[str, _T], *, timeout: float | None = 30.0) -> None:
+    def put_many(self, values: Mapping[str, T], *, timeout: float | None = 30.0) -> None:
         """See `SharedMap.put_many`."""
         self._wait(self._shared.put_many(values, timeout=timeout))
 
-    def setdefault(self, key: str, value: _T, *, timeout: float | None = 30.0) -> None:
+    def setdefault(self, key: str, value: T, *, timeout: float | None = 30.0) -> None:
         """See `SharedMap.setdefault`."""
         self._wait(self._shared.setdefault(key, value, timeout=timeout))
 
@@ -227,7 +225,7 @@ class BlockingSharedMap(_MapReader[_T]):
         """See `SharedMap.delete`."""
         self._wait(self._shared.delete(key, timeout=timeout))
 
-    def watch(self, pattern: str = "**") -> Iterator[tuple[str, _T | None]]:
+    def watch(self, pattern: str = "**") -> Iterator[tuple[str, T | None]]:
         """See `SharedMap.watch`."""
         copy = self._get_copy()
         watch = self._watch(copy, pattern)

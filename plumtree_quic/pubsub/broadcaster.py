@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from threading import get_ident
-from typing import TYPE_CHECKING, NoReturn, TypeVar
+from typing import TYPE_CHECKING, NoReturn
 
 import attrs
 
@@ -47,7 +47,6 @@ if TYPE_CHECKING:
     from plumtree_quic.queues.job_store.outbox_wait import OutboxWait
     from plumtree_quic.runtime.tracing import Spans
 
-_T = TypeVar("_T")
 OnSequenced = Callable[[int, int], None]
 """Called with the first and last sequence numbers assigned to a batch of messages."""
 OnWait = Callable[[str], None]
@@ -464,13 +463,13 @@ class Broadcaster:
             self._raise_closed("the node was shut down before the broadcast was fully sent")
         return first_seq, last_seq
 
-    async def _wait_with_deadline(
+    async def _wait_with_deadline[T](
         self,
-        awaitable: Awaitable[_T],
+        awaitable: Awaitable[T],
         deadline: float,
         error_text: str,
         cause: Bottleneck | None = None,
-    ) -> _T:
+    ) -> T:
         """Await `awaitable`, raising TimedOut with `error_text` at the monotonic `deadline`."""
         now = time.monotonic()
         remaining_s = None if deadline == math.inf else deadline - now

@@ -4,8 +4,6 @@ A node keeps messages from its first publication on. One with a store does so fr
 because a group may name it in `keepers`. Groups without replicas are known from their notices.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Awaitable
-from typing import TypeVar
 
 import attrs
 
@@ -16,8 +15,6 @@ from plumtree_quic.errors import (
     TimedOut,
 )
 from plumtree_quic.observe.calls import MAX_HANDLER_NAMES, OTHER, CallStats
-
-_T = TypeVar("_T")
 
 # The first match counts, so subclasses come first.
 REASONS: dict[type[BaseException], str] = {
@@ -48,7 +45,7 @@ class RequestStats:
     # The latency of the slowest recent reply, for the same names.
     _slowest_s: dict[str, float] = attrs.field(factory=dict)
 
-    async def measure(self, handler: str, request: Awaitable[_T]) -> _T:
+    async def measure[T](self, handler: str, request: Awaitable[T]) -> T:
         """Await a request, and record its duration and outcome."""
         started_at = time.monotonic()
         try:

@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Awaitable
 from contextvars import ContextVar
 from math import inf
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import attrs
 
@@ -51,7 +51,6 @@ if TYPE_CHECKING:
 client_trace: ContextVar[bytes] = ContextVar("client_trace", default=b"")
 """The packed trace context of the local client whose request the current task is making."""
 
-_T = TypeVar("_T")
 _LEAVING_REFUSAL = wire.pack_refusal(RejectReason.LEAVING)
 _VALID_TIMEOUTS = f"seconds above 0, at most {wire.MAX_CALL_SECONDS}"
 _CALL = DirectKind.CALL
@@ -120,7 +119,7 @@ class Requests:
             )
         return request
 
-    def observe(self, request: OutgoingRequest, sending: Awaitable[_T]) -> Awaitable[_T]:
+    def observe[T](self, request: OutgoingRequest, sending: Awaitable[T]) -> Awaitable[T]:
         """Measure and trace `sending`, which makes all attempts of an application's request."""
         if request.trace and self._spans is not None:
             request.span = self._spans.request(request.trace, request.handler)

@@ -8,14 +8,13 @@ import threading
 from collections import deque
 from collections.abc import Callable, Collection
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import attrs
 
 if TYPE_CHECKING:
     from plumtree_quic.testing.virtual_time import VirtualLoop
 
-_T = TypeVar("_T")
 
 # How long, in real time, the loop waits for a thread before continuing without it. From then on,
 # the order of that thread's callbacks is up to the OS scheduler.
@@ -80,7 +79,7 @@ class JobTracker:
     # Keeps a job from starting until `track` has registered it and obtained its future.
     _start_lock: threading.RLock = attrs.field(factory=threading.RLock)
 
-    def track(self, job: Job, submit: Callable[[], "asyncio.Future[_T]"]) -> "asyncio.Future[_T]":
+    def track[T](self, job: Job, submit: Callable[[], "asyncio.Future[T]"]) -> "asyncio.Future[T]":
         """Register `job` and call `submit`, which must make a thread call this tracker's `run`."""
         with self._start_lock:
             future = submit()
@@ -89,7 +88,7 @@ class JobTracker:
         future.add_done_callback(lambda _: self._jobs.pop(job, None))
         return future
 
-    def run(self, loop: "VirtualLoop", job: Job, func: Callable[..., _T], *args: Any) -> _T:
+    def run[T](self, loop: "VirtualLoop", job: Job, func: Callable[..., T], *args: Any) -> T:
         """Run a job's function. Called in the executor thread."""
         with self._start_lock:
             thread_state.loop = loop

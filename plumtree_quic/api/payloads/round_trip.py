@@ -29,7 +29,7 @@ FieldPath = tuple[object, ...]
 _SCALARS = frozenset((str, int, bool, bytes, float, type(None)))
 _SETS = (set, frozenset)
 COLLECTIONS = (list, tuple, collections.deque, *_SETS)
-_MISSING = object()
+_MISSING = sentinel("_MISSING")
 _UNTYPED = Position([Any])
 SECRET_MASK = "*" * 10  # how pydantic writes a secret
 

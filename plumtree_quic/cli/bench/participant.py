@@ -10,7 +10,7 @@ import platform
 import time
 from collections import Counter
 from collections.abc import Coroutine, Iterable, Mapping
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import attrs
 
@@ -31,8 +31,6 @@ from plumtree_quic.security.pki.diagnostics import describe_key
 from plumtree_quic.security.policy import Policy
 
 POLL_INTERVAL_S = 0.25
-
-_T = TypeVar("_T")
 
 
 class _BenchNode(Node):
@@ -101,7 +99,7 @@ class Participant:
         self._started_at = 0.0
         self._sampled_at_start: dict[str, float] = {"own": 0.0}
 
-    async def run(self, work: Coroutine[Any, Any, _T]) -> _T:
+    async def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Count deliveries on the started node until `work` ends, or the node fails."""
         driver = runtime_of(self.node).running().driver
         driver.admission.on_bundle_copy = lambda bundle: self.tally.count_copy(

@@ -4,7 +4,6 @@ import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
 from itertools import islice
-from typing import TypeVar
 
 import attrs
 
@@ -39,7 +38,6 @@ LOGGED_ID_CHARACTERS = 600
 POLL_INTERVAL_S = 0.05
 
 Ids = Collection[MessageId | str] | None
-_Info = TypeVar("_Info", bound=JobInfo)
 
 
 @attrs.define(eq=False, repr=False)
@@ -155,13 +153,13 @@ class Jobs:
 
     # --- contents ---------------------------------------------------------------------------------
 
-    async def list_jobs(
+    async def list_jobs[Info: JobInfo](
         self,
         jobs: SeqSets[Process],
         limit: int | None,
-        info: type[_Info],
+        info: type[Info],
         due_at: Callable[[Process, int], float | None] = lambda *_: None,
-    ) -> list[_Info]:
+    ) -> list[Info]:
         """Return the oldest of these jobs."""
         found = []
         for stream, seqs in jobs.clone().items():

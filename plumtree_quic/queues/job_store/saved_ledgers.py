@@ -6,7 +6,6 @@ Declared groups are saved in the outbox instead.
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from math import inf
-from typing import TypeVar
 
 import attrs
 
@@ -37,7 +36,6 @@ _DECLARED = "declared "
 _WITH_PUBLISHERS = "shared "
 # While a group has replicas, that is saved this often.
 SEEN_INTERVAL_S = 300.0
-_T = TypeVar("_T")
 
 
 @attrs.define(eq=False, repr=False)
@@ -96,7 +94,7 @@ class SavedLedgers:
             return []
         return self._read(_NODE_IDS, read_node_ids) or []
 
-    def _read(self, name: str, decode: Callable[[bytes], _T]) -> _T | None:
+    def _read[T](self, name: str, decode: Callable[[bytes], T]) -> T | None:
         try:
             return decode(self._recovered[name])
         except WireError:

@@ -1,7 +1,5 @@
 """A node's queue groups."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 

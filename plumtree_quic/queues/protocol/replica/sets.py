@@ -3,22 +3,20 @@
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from math import inf
-from typing import TypeVar
 
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.signed import Range
 
-_K = TypeVar("_K")
 _SLICE_RANGES = 400
 
 
-class SeqSets(defaultdict[_K, Intervals]):
+class SeqSets[K](defaultdict[K, Intervals]):
     """Sequence numbers, by stream or by mark."""
 
     def __init__(self) -> None:
         super().__init__(Intervals)
 
-    def add(self, key: _K, ranges: Iterable[Range]) -> None:
+    def add(self, key: K, ranges: Iterable[Range]) -> None:
         """Add ranges to one set."""
         seqs = None
         for first, last in ranges:
@@ -27,22 +25,22 @@ class SeqSets(defaultdict[_K, Intervals]):
             if not seqs.covers(first, last):
                 seqs.add(first, last)
 
-    def clone(self) -> "SeqSets[_K]":
+    def clone(self) -> "SeqSets[K]":
         """Return a deep copy."""
-        result: SeqSets[_K] = SeqSets()
+        result: SeqSets[K] = SeqSets()
         result.update((key, seqs.copy()) for key, seqs in self.items() if seqs)
         return result
 
-    def merge(self, rows: Iterable[tuple[_K, Iterable[Range]]]) -> None:
+    def merge(self, rows: Iterable[tuple[K, Iterable[Range]]]) -> None:
         """Add the numbers in `rows`."""
         for key, ranges in rows:
             self.add(key, ranges)
 
-    def include(self, other: "SeqSets[_K]") -> None:
+    def include(self, other: "SeqSets[K]") -> None:
         """Add the numbers in other sets."""
         self.merge((key, seqs.ranges()) for key, seqs in other.items())
 
-    def remove(self, key: _K, ranges: Iterable[Range]) -> None:
+    def remove(self, key: K, ranges: Iterable[Range]) -> None:
         """Remove ranges from one set, and the set itself once it is empty."""
         if (seqs := self.get(key)) is not None:
             for first, last in ranges:
@@ -50,18 +48,18 @@ class SeqSets(defaultdict[_K, Intervals]):
             if not seqs:
                 del self[key]
 
-    def inside(self, key: _K, ranges: Iterable[Range]) -> list[Range]:
+    def inside(self, key: K, ranges: Iterable[Range]) -> list[Range]:
         """Return the parts of these ranges that are in one set."""
         seqs = self.get(key)
         return [part for each in ranges for part in seqs.within(*each)] if seqs else []
 
-    def missing(self, key: _K, ranges: Iterable[Range]) -> list[Range]:
+    def missing(self, key: K, ranges: Iterable[Range]) -> list[Range]:
         """Return the parts of these ranges that are not in one set."""
         seqs = self.get(key)
         return [part for each in ranges for part in seqs.missing(*each)] if seqs else list(ranges)
 
     def outside(
-        self, key: _K, others: Iterable["SeqSets[_K]"], last: float = inf, first: int = 1
+        self, key: K, others: Iterable["SeqSets[K]"], last: float = inf, first: int = 1
     ) -> Iterator[Range]:
         """Yield the numbers of one set from `first` to `last` that are in none of the others."""
         if not (seqs := self.get(key)):
@@ -83,7 +81,7 @@ class SeqSets(defaultdict[_K, Intervals]):
         """Return how many numbers the sets contain."""
         return sum(each.size for each in self.values())
 
-    def rows(self, max_ranges: int) -> tuple[tuple[_K, tuple[Range, ...]], ...]:
+    def rows(self, max_ranges: int) -> tuple[tuple[K, tuple[Range, ...]], ...]:
         """Return up to `max_ranges` ranges: the lowest of each set, and some of every set."""
         rows = []
         keys = sorted((key for key in self if self[key]), key=lambda key: len(self[key]))
@@ -95,7 +93,7 @@ class SeqSets(defaultdict[_K, Intervals]):
             max_ranges -= len(ranges)
         return tuple(rows)
 
-    def pop_rows(self, max_ranges: int) -> tuple[tuple[_K, tuple[Range, ...]], ...]:
+    def pop_rows(self, max_ranges: int) -> tuple[tuple[K, tuple[Range, ...]], ...]:
         """Remove and return up to `max_ranges` ranges."""
         rows = []
         while self and max_ranges:
