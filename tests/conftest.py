@@ -15,6 +15,7 @@ from hypothesis import HealthCheck, settings
 from pytest_asyncio import is_async_test
 
 from plumtree_quic.testing import run_in_virtual_time
+from tests.rigs.cpu_times import CpuTimes
 from tests.rigs.pki import Pki
 from tests.rigs.virtual_time import START_TIME
 
@@ -110,6 +111,12 @@ def start_tasks_eagerly():
 def pytest_addoption(parser):
     parser.addoption("--uvloop", action="store_true", help="run only the async tests, on uvloop")
     parser.addoption("--eager", action="store_true", help="start tasks eagerly")
+    parser.addoption(
+        "--most-expensive", type=int, default=0, metavar="N", help="list N tests by CPU time"
+    )
+    parser.addoption(
+        "--unmarked-slow", action="store_true", help="list the tests that should be marked slow"
+    )
 
 
 def pytest_configure(config):
@@ -117,6 +124,8 @@ def pytest_configure(config):
         config.pluginmanager.register(OnUvloop())
     if config.getoption("eager"):
         start_tasks_eagerly()
+    if config.getoption("most_expensive") or config.getoption("unmarked_slow"):
+        config.pluginmanager.register(CpuTimes())
     config.addinivalue_line(
         "markers", "threat(category): backs the threat model; see .site/evidence.py for categories"
     )
