@@ -1,6 +1,7 @@
 """Repository hygiene: docstrings, the documented tree, readable calls, no local paths or keys."""
 
 import ast
+import functools
 import re
 import shutil
 import subprocess
@@ -71,6 +72,44 @@ def test_architecture_page_lists_every_package_and_only_existing_files():
     assert sorted(name for name in missing if not (ROOT / name).exists()) == []
 
 
+def is_stub(function):
+    """Whether the body has only a docstring, `...` or `pass`, as in a protocol."""
+    return all(
+        isinstance(each, ast.Pass) or isinstance(getattr(each, "value", None), ast.Constant)
+        for each in function.body
+    )
+
+
+@functools.cache
+def package_source():
+    return {path: path.read_text() for path in PACKAGE.rglob("*.py")}
+
+
+def module_nodes(path):
+    return list(ast.walk(ast.parse(package_source()[path])))
+
+
+def is_implemented(function, path):
+    return any(
+        isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        and node.name == function
+        and not is_stub(node)
+        for node in module_nodes(path)
+    )
+
+
+def is_used(function, path):
+    """Whether code refers to the function: in its own module if it is private, else anywhere."""
+    others = [] if function.startswith("_") else package_source()
+    return any(
+        function in (getattr(node, "attr", None), getattr(node, "id", None))
+        for user in (path, *others)
+        if function in package_source()[user]
+        for node in module_nodes(user)
+    )
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["maps", "pubsub", "queues", "queues/job_store", "rpc", "runtime"])
 def test_map_of_a_package_names_the_function_that_enforces_each_invariant(name):
     text = (PACKAGE / name / "__init__.py").read_text()
@@ -82,7 +121,8 @@ def test_map_of_a_package_names_the_function_that_enforces_each_invariant(name):
             file = file.replace("protocol/", "queues/protocol/job_store/")
             file = file.replace("publisher/", "queues/publisher/")
         path = PACKAGE / name / file if (PACKAGE / name / file).exists() else PACKAGE / file
-        assert f"def {function}(" in path.read_text(), (file, function)
+        assert is_implemented(function, path), (file, function)
+        assert is_used(function, path), (file, function)
 
 
 def test_files_that_the_source_refers_to_exist(repository_files):

@@ -9,13 +9,34 @@ from plumtree_quic.messages.direct import Direct, DirectKind
 from plumtree_quic.messages.link import Credit, Goodbye, Lane
 from plumtree_quic.net import lanes
 from plumtree_quic.net.framing import add_length_prefix
-from plumtree_quic.net.link import Link
+from plumtree_quic.net.link import Link, LinkState
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.wire import encode
 from tests.rigs import inside
 
-BODY = b"".join(add_length_prefix((encode(Direct(DirectKind.MESSAGE, 1, bytes(20_000))),)))
+
+def framed(frame):
+    return b"".join(add_length_prefix((encode(frame),)))
+
+
+BODY = framed(Direct(DirectKind.MESSAGE, 1, bytes(20_000)))
 STREAM = 3 + 4 * Lane.DIRECT
+
+
+class RecordingEngine:
+    """Records what the link writes to its streams."""
+
+    def __init__(self):
+        self.written = []
+
+    def send_stream_data(self, stream_id, data):
+        self.written.append(data)
+
+    def acknowledged_bytes(self, stream_id):
+        return 0
+
+    def unacknowledged_bytes(self):
+        return 0
 
 
 def receive(link, stream_id, data):
@@ -26,7 +47,8 @@ def receive(link, stream_id, data):
 @pytest.fixture
 def established(monkeypatch):
     monkeypatch.setattr(lanes, "MAX_WINDOW_BYTES", 100_000)
-    link = Link(None, NetSettings(), None, ("127.0.0.1", 1), 0.0, dialed=True)
+    link = Link(RecordingEngine(), NetSettings(), None, ("127.0.0.1", 1), 0.0, dialed=True)
+    link.state = LinkState.UP
     link.hello = object()
     link._receiving.hello_received = True
     link._peer = NodeId("spiffe://test/node/b")
@@ -44,8 +66,10 @@ def test_exceeding_credit_is_a_protocol_error(established):
 def test_granted_credit_allows_more_data(established):
     for _ in range(20):
         receive(established, STREAM, BODY)
-        entry = established._receiving._lanes[STREAM]
-        entry.granted = entry.consumed
+        established.flush(0.0)
+    # Every fourth frame completes a step of credit.
+    expected = [Credit(((Lane.DIRECT, count * len(BODY)),)) for count in range(4, 21, 4)]
+    assert established.engine.written == [framed(credit) for credit in expected]
 
 
 @pytest.mark.threat("member")
@@ -61,7 +85,7 @@ def test_redundant_credit_and_goodbye_frames_are_limited(established):
     out.sent = 1_000_000
 
     def receive_control(message):
-        receive(established, control, b"".join(add_length_prefix((encode(message),))))
+        receive(established, control, framed(message))
 
     for consumed in range(10_000, 1_000_000, 10_000):
         receive_control(Credit(((Lane.GOSSIP, consumed),)))

@@ -10,7 +10,7 @@ import attrs
 import msgpack
 import pytest
 
-from plumtree_quic import AsyncClient, ConfigError, Node, QuicConfig, SqliteStore
+from plumtree_quic import AsyncClient, ConfigError, Node, NotAllowed, QuicConfig, SqliteStore
 from plumtree_quic.admin import control_client, socket_directory
 from plumtree_quic.admin.server import AdminServer
 from plumtree_quic.config import Settings
@@ -149,10 +149,14 @@ def test_socket_path_needs_to_fit_only_as_given(system):
 
 
 async def test_test_cluster_keeps_its_policy_file():
+    Path("policy.toml").write_text(POLICY + 'topics = ["orders"]\n')
     starting = cluster(1, policy="policy.toml")
     os.chdir("elsewhere")
-    async with starting as net, net.node("b"):
-        pass
+    async with starting as net, net.node("b") as later:
+        for node in (net[0], later):
+            await node.broadcast(b"x", "orders")
+            with pytest.raises(NotAllowed):
+                await node.broadcast(b"x", "refunds")
 
 
 def test_relative_path_in_a_deleted_directory_is_a_config_error(home):

@@ -132,7 +132,8 @@ KEYS = {
 
 @pytest.mark.parametrize("form", KEYS)
 def test_private_key_loads_in_every_format(form):
-    QuicConfig.from_pem(cert=A.cert_pem, key=KEYS[form](A.key), ca=PKI.ca_pem)
+    quic = QuicConfig.from_pem(cert=A.cert_pem, key=KEYS[form](A.key), ca=PKI.ca_pem)
+    assert key_pem(quic.credentials.key) == A.key_pem
 
 
 @pytest.mark.parametrize("form", ENCODED_VARIANTS)
@@ -179,7 +180,8 @@ def test_encrypted_key_loads_only_with_the_right_password(form):
         "key": ENCRYPTED[form](A.key, encrypted(b"secret")),
         "ca": PKI.ca_pem,
     }
-    QuicConfig.from_pem(**files, key_password="secret")
+    quic = QuicConfig.from_pem(**files, key_password="secret")
+    assert key_pem(quic.credentials.key) == A.key_pem
     with pytest.raises(CredentialsError, match="key_password is wrong") as caught:
         QuicConfig.from_pem(**files, key_password="guess")
     assert "guess" not in str(caught.value)
