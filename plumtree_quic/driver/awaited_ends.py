@@ -9,10 +9,8 @@ from collections.abc import Mapping
 
 import attrs
 
-from plumtree_quic.driver.past_epochs import with_outbox
 from plumtree_quic.ids import MemberKey
-from plumtree_quic.store.contract import StreamKey
-from plumtree_quic.store.outbox import OutboxStore
+from plumtree_quic.store.contract import MessageStore, StreamKey
 
 _PREFIX = "gap end "  # part of the stored format
 _RECORD_FORMAT = struct.Struct(">16sQQ")  # origin, epoch, last sequence number
@@ -26,13 +24,8 @@ class AwaitedEnds:
         saved: the last announced message of each stream that has a record.
     """
 
-    _store: OutboxStore | None = attrs.field(converter=with_outbox)
+    _store: MessageStore | None
     saved: dict[StreamKey, int] = attrs.field(factory=dict)
-
-    @property
-    def can_save(self) -> bool:
-        """Whether the store can hold the records."""
-        return self._store is not None
 
     def restore(self, values: Mapping[str, bytes]) -> dict[str, bytes]:
         """Load this class's outbox values, and return the others."""

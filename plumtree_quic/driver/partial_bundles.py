@@ -24,7 +24,7 @@ from plumtree_quic.ids import MemberKey
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.store.contract import MessageStore, Recovered, StoredStream, StreamKey
-from plumtree_quic.store.overdue import KeptIndex, with_overdue
+from plumtree_quic.store.kept import KeptIndex
 
 # A member's key is a hash, so it does not begin with this.
 RESERVED_PREFIX = b"rejected"
@@ -59,8 +59,7 @@ class PartialBundles:
     _kept: KeptIndex = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        overdue = with_overdue(self._store)
-        self._kept = KeptIndex() if overdue is None else overdue.kept
+        self._kept = KeptIndex() if self._store is None else self._store.kept
 
     def add(self, bundle: Bundle, rejected: Sequence[Range], now: float) -> None:
         """Record a verdict. Call this before storing the bundle, which a crash may prevent."""

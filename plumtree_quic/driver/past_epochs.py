@@ -8,9 +8,8 @@ with a longer retention offers them again whenever the origin returns.
 
 A node waits for an epoch that began before its first join only if it has seen that epoch running,
 or a peer knows of its messages. Without a store, every start is a first join. The time of the join
-is unknown if it happened under an older release, or the store is not an `OutboxStore`. After a long
-outage, a gap can then include messages that predate the node or, with such a store, that it had
-delivered.
+is unknown if the store has no record of it. After a long outage, a gap can then include messages
+that predate the node.
 """
 
 import logging
@@ -20,7 +19,7 @@ from collections.abc import Mapping
 import attrs
 
 from plumtree_quic.ids import MemberKey
-from plumtree_quic.store.outbox import OutboxStore
+from plumtree_quic.store.contract import MessageStore
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -35,17 +34,16 @@ _JOINED_FORMAT = struct.Struct(">Q")
 _RECORD_FORMAT = struct.Struct(">16sQQ")  # origin, epoch, last sequence number
 
 
-def with_outbox(store: object) -> OutboxStore | None:
-    """Return a store if it has an outbox, or None."""
-    # A check against a protocol is too slow to repeat for every member.
-    return store if isinstance(store, OutboxStore) else None
+def with_outbox(store: MessageStore | None) -> MessageStore | None:
+    """Return the store."""
+    return store
 
 
 @attrs.define(eq=False, repr=False)
 class PastEpochs:
     """The latest past epoch of each origin, and the last message that this node saw in it."""
 
-    _store: OutboxStore | None = attrs.field(converter=with_outbox)
+    _store: MessageStore | None
     # The epoch in which this node first joined, or 0 if that is unknown. An older epoch of another
     # node has a record if this node has ever seen it running.
     _joined_epoch: int = 0

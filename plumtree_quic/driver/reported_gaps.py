@@ -9,11 +9,9 @@ from collections.abc import Mapping
 
 import attrs
 
-from plumtree_quic.driver.past_epochs import with_outbox
 from plumtree_quic.proto.broadcast.streams import Stream
 from plumtree_quic.proto.effects import Missed
-from plumtree_quic.store.contract import StreamKey
-from plumtree_quic.store.outbox import OutboxStore
+from plumtree_quic.store.contract import MessageStore, StreamKey
 
 # The losses that each process would find again. Their positions come from verified bundles.
 RECURRING_REASONS = ("tree_ids_missed", "order_gaps", "bundles_expired")
@@ -33,7 +31,7 @@ def _name_of(reason: str, stream: StreamKey) -> str:
 class ReportedGaps:
     """The highest sequence number that needs no further report, for each stream and reason."""
 
-    _store: OutboxStore | None = attrs.field(converter=with_outbox)
+    _store: MessageStore | None
     _restored: dict[str, int] = attrs.field(factory=dict)
     _saved: dict[str, int] = attrs.field(factory=dict)
     _unsaved: dict[str, int] = attrs.field(factory=dict)

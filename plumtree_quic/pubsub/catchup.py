@@ -40,7 +40,6 @@ from plumtree_quic.pubsub.keyless import KeylessOffsets
 from plumtree_quic.pubsub.subscription import AnySubscription, OrderedSubscription
 from plumtree_quic.pubsub.unacked import Unacked
 from plumtree_quic.store.contract import ACKED_RUNS_MAX, MessageStore, Page, StoredBundle, StreamKey
-from plumtree_quic.store.overdue import OverdueStore, with_overdue
 
 # How much to read from the store at a time.
 PAGE_BYTES = 256 << 10
@@ -135,9 +134,8 @@ class CatchUp:
     next_offset: int = attrs.field(init=False)
     unacked: Unacked = attrs.field(init=False)
     keyless: KeylessOffsets = attrs.field(init=False, factory=KeylessOffsets)
-    _overdue: OverdueStore | None = attrs.field(init=False)
-    # The same store, if it keeps this subscription's unacknowledged messages.
-    _keeping_store: OverdueStore | None = attrs.field(init=False)
+    # Whether the store keeps this subscription's unacknowledged messages beyond its limits.
+    _keeps_overdue: bool = attrs.field(init=False)
     # The unacknowledged offsets that were skipped as harmless, in case a loss follows.
     _skipped_count: int = 0
     # After such a skip, and until an ordered subscription is live: each stream's highest seq read.
@@ -153,9 +151,8 @@ class CatchUp:
     def __attrs_post_init__(self) -> None:
         cursor = self._cursor
         self.next_offset = cursor.next_offset
-        overdue = self._overdue = with_overdue(self._store)
-        self._keeping_store = overdue if overdue and cursor.name in overdue.interests else None
-        self.unacked = Unacked(self._store, self._keeping_store, cursor.name)
+        self._keeps_overdue = cursor.name in self._store.interests
+        self.unacked = Unacked(self._store, self._keeps_overdue, cursor.name)
         self._first_live_offset = self._source.live_offset
         # When replaying from `since_ms`, offsets missing before the first message are not a loss.
         self._reports_gaps = (
@@ -231,7 +228,7 @@ class CatchUp:
 
     @property
     def _first_readable(self) -> int:
-        return 1 if self._overdue is None or self.name else self._overdue.expired_below
+        return 1 if self.name else self._store.expired_below
 
     def _on_due_page(self, start: int, page: Page) -> None:
         """Return to the messages that lacked a key. `page` was read at offset `start`."""
@@ -339,16 +336,16 @@ class CatchUp:
         first = self.next_offset
         self.next_offset = end_offset
         unacked = self._cursor.acked.missing(first, end_offset - 1)
-        overdue = self._keeping_store
+        has_overdue = self._keeps_overdue and self._store.kept.streams()
         is_ordered = isinstance(self.subscription, OrderedSubscription)
-        if overdue and is_ordered and overdue.kept.streams() and self._read_through is None:
+        if has_overdue and is_ordered and self._read_through is None:
             self._read_through = {}
         if not unacked:
             return
         if self.name:
             self._store.acknowledge(self.name, first, end_offset - 1)
-        if overdue is not None and end_offset <= overdue.expired_below:
-            last_lost = overdue.last_lost.get(self.name, 0)
+        if self._keeps_overdue and end_offset <= self._store.expired_below:
+            last_lost = self._store.last_lost.get(self.name, 0)
             if not Intervals.of(unacked).covers(last_lost, last_lost):
                 if last_lost > first:
                     self._skipped_count += Intervals.of(unacked).size
@@ -397,9 +394,8 @@ class CatchUp:
         read_through[stream] = max(first - 1, bundle.last)
         if first >= bundle.first:
             return
-        assert self._keeping_store is not None
         for expired in self._source.expired_seqs(stream, first, bundle.first - 1):
-            for low, high in self._keeping_store.kept.deleted(stream, *expired):
+            for low, high in self._store.kept.deleted(stream, *expired):
                 skipped = SkippedMessage[StoredBundle](*stream, low, high, DropReason.NOT_OWED, ())
                 self.subscription.on_message_dropped(stored.origin, skipped, self._source.now())
 

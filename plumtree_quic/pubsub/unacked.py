@@ -11,7 +11,7 @@ from plumtree_quic.ids import MemberKey
 from plumtree_quic.store.contract import MessageStore
 from plumtree_quic.store.interest import Interest
 from plumtree_quic.store.names import split_key
-from plumtree_quic.store.overdue import MAX_OVERDUE_S, OverdueStore, with_overdue
+from plumtree_quic.store.overdue import MAX_OVERDUE_S
 
 # Health depends only on the oldest message, so later ones need not all be tracked.
 MAX_TRACKED = 100_000
@@ -23,34 +23,32 @@ MAX_SAVED_GUEST_SEGMENTS = 256
 def save_topics(
     store: MessageStore, key: str, patterns: Sequence[str], local: MemberKey, *, own: bool
 ) -> None:
-    """Tell the store which messages to keep for the durable subscription `key`, if it can."""
+    """Tell the store which messages to keep for the durable subscription `key`."""
     if split_key(key)[0] is not None and count_segments(patterns) > MAX_SAVED_GUEST_SEGMENTS:
         patterns = ["**"]
-    if (overdue := with_overdue(store)) is not None:
-        overdue.set_interest(key, Interest(tuple(patterns), tuple(patterns) if own else (), local))
+    store.set_interest(key, Interest(tuple(patterns), tuple(patterns) if own else (), local))
 
 
 def used_capacity(store: MessageStore, message_count: int) -> float:
     """Return the fraction of the store's size limits that this many messages use."""
     fractions = [0.0]
-    # A custom store may not define these limits.
-    if max_messages := getattr(store, "messages_max", 0):
-        fractions.append(message_count / max_messages)
-    if max_bytes := getattr(store, "bytes_max", 0):
+    if store.messages_max:
+        fractions.append(message_count / store.messages_max)
+    if store.bytes_max:
         stats = store.stats()
         mean_bytes = stats["store_bytes"] / max(1, stats["store_messages"])
-        fractions.append(message_count * mean_bytes / max_bytes)
+        fractions.append(message_count * mean_bytes / store.bytes_max)
     return max(fractions)
 
 
 def overdue_capacity(store: MessageStore) -> float:
-    """Return how much of its budget for overdue messages an `OverdueStore` uses."""
+    """Return how much of its budget for overdue messages the store uses."""
     stats = store.stats()
     fractions = [0.0]
-    if max_messages := getattr(store, "messages_max", 0):
-        fractions.append(stats["store_overdue_messages"] / max_messages)
-    if max_bytes := getattr(store, "bytes_max", 0):
-        fractions.append(stats["store_overdue_bytes"] / max_bytes)
+    if store.messages_max:
+        fractions.append(stats["store_overdue_messages"] / store.messages_max)
+    if store.bytes_max:
+        fractions.append(stats["store_overdue_bytes"] / store.bytes_max)
     return max(fractions)
 
 
@@ -59,7 +57,7 @@ class Unacked:
     """The unacknowledged messages of one subscription.
 
     Args:
-        overdue: the store, if it keeps this subscription's messages beyond its limits.
+        keeps_overdue: whether the store keeps this subscription's messages beyond its limits.
 
     Attributes:
         delivered_at: when each was delivered (monotonic), by store offset, oldest first.
@@ -67,7 +65,7 @@ class Unacked:
     """
 
     _store: MessageStore
-    _overdue: OverdueStore | None = None
+    _keeps_overdue: bool = False
     _name: str = ""
     delivered_at: OrderedDict[int, float] = attrs.field(factory=OrderedDict)
     risk: float = 0.0
@@ -80,14 +78,13 @@ class Unacked:
     def risk_of(self, offset: int, live_offset: int, age_s: float) -> float:
         """Return how close the store is to evicting a message. Above 1, it has done so."""
         store = self._store
-        overdue = self._overdue
-        if overdue is None:
+        if not self._keeps_overdue:
             age = age_s / max(store.retention_s, 1.0)
             return max(age, used_capacity(store, live_offset - offset))
-        if offset <= overdue.last_lost.get(self._name, 0):
+        if offset <= store.last_lost.get(self._name, 0):
             return inf
         age = age_s / max(store.retention_s, MAX_OVERDUE_S)
-        used = overdue_capacity(store) if offset < overdue.expired_below else 0.0
+        used = overdue_capacity(store) if offset < store.expired_below else 0.0
         return min(1.0, max(age, used))
 
     def update(self, live_offset: int, now: float, held: Container[int] = ()) -> None:

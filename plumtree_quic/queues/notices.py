@@ -2,7 +2,7 @@
 
 Nobody asks for them, so a cluster without durable groups has no such traffic. A node sends each
 notice once on each link to a neighbor, and to a new member as soon as that connects.
-A node with an outbox stores them there. queues/protocol/job_store/notice_table.py has the rules.
+A node with a store saves them there. queues/protocol/job_store/notice_table.py has the rules.
 """
 
 import asyncio
@@ -44,7 +44,7 @@ from plumtree_quic.queues.protocol.job_store.notice_table import (
 )
 from plumtree_quic.rates import TokenBucket
 from plumtree_quic.rpc.requests import OutgoingRequest, Requests
-from plumtree_quic.store.outbox import OutboxStore
+from plumtree_quic.store.contract import MessageStore
 from plumtree_quic.wire.notices import pack_notice, read_notice
 
 logger = logging.getLogger("plumtree_quic")
@@ -82,7 +82,7 @@ class Notices:
 
     _driver: Driver
     _requests: Requests
-    _store: object
+    _store: MessageStore | None
     _table: NoticeTable = attrs.field(init=False)
     _saved_names: set[str] = attrs.field(factory=set)
     # The groups that this node is a replica of, and its last description of each, by handler.
@@ -188,7 +188,7 @@ class Notices:
 
     def _save(self) -> None:
         notices = {_VALUE_PREFIX + each.digest.hex(): each for each in self._table.current()}
-        if notices.keys() != self._saved_names and isinstance(self._store, OutboxStore):
+        if notices.keys() != self._saved_names and self._store is not None:
             for name in sorted(notices.keys() - self._saved_names):
                 self._store.put_outbox_value(name, pack_notice(notices[name]))
             for name in sorted(self._saved_names - notices.keys()):

@@ -1,4 +1,4 @@
-"""The outbox of a MemoryStore. outbox.py documents the methods."""
+"""The outbox of a MemoryStore. contract.py documents the methods."""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence

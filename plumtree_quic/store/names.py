@@ -3,40 +3,35 @@
 A store identifies a subscription by a string key. For the owner (the user who runs the node), the
 key is the subscription's name. For a guest (another user, admitted by the `socket_group` setting),
 the key is "<uid><NUL><name>". Names cannot contain a NUL, so keys never collide.
-
-A store with `isolates_users = True` accepts guest keys and enforces the limits of `check_new_key`.
 """
 
 from collections import Counter
 from collections.abc import Iterable
 
 from plumtree_quic.errors import StoreError
-from plumtree_quic.store.contract import BOOKMARK_NAME, MessageStore, check_reader
+from plumtree_quic.store.contract import BOOKMARK_NAME, check_reader
 
 MAX_GUEST_USERS = 64
 """Maximum guests in one store. The owner and each guest may have READERS_MAX subscriptions."""
 _SEPARATOR = "\0"
 
 
-def subscription_key(store: MessageStore, name: str, uid: int | None) -> str:
+def subscription_key(_store: object, name: str, uid: int | None) -> str:
+    """See `reader_key`."""
+    return reader_key(name, uid)
+
+
+def reader_key(name: str, uid: int | None) -> str:
     """Return the store key for a name. `uid` identifies a guest, or is None for the owner.
 
     Raises:
-        StoreError: the name is invalid, or the store does not isolate users.
+        StoreError: the name is invalid or reserved.
     """
     if _SEPARATOR in name:
         check_reader(name, 0)  # raises, because NUL is a control character
     if name == BOOKMARK_NAME:
         raise StoreError(f"the durable subscription name {name!r} is reserved; use another one")
-    if uid is None:
-        return name
-    if not getattr(store, "isolates_users", False):
-        raise StoreError(
-            f'uid {uid} cannot use ack="manual": {type(store).__name__} does not isolate durable '
-            "subscriptions by user; subscribe as the node's user, or give the node a "
-            "SqliteStore or MemoryStore"
-        )
-    return f"{uid}{_SEPARATOR}{name}"
+    return name if uid is None else f"{uid}{_SEPARATOR}{name}"
 
 
 def split_key(key: str) -> tuple[int | None, str]:

@@ -9,16 +9,13 @@ oldest in a full budget. That budget is as large as the store's.
 The bookmark, and a reader whose topics were never saved, only count what they lose.
 """
 
-from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Protocol, runtime_checkable
+from collections.abc import Callable, Iterable
 
 import attrs
 
-from plumtree_quic import structs
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages.keys import KeyRef
 from plumtree_quic.messages.signed import Bundle, Range
-from plumtree_quic.store.contract import ACKED_RUNS_MAX, BOOKMARK_NAME, StreamKey
+from plumtree_quic.store.contract import ACKED_RUNS_MAX, BOOKMARK_NAME, MessageStore
 from plumtree_quic.store.interest import Interest, Readers
 from plumtree_quic.store.names import split_key
 
@@ -32,135 +29,9 @@ Needs = dict[str, Intervals]
 """The offsets in one bundle that each reader still needs, if it needs any."""
 
 
-@structs.frozen
-class Kept:
-    """Describes a bundle that a store keeps although the node may have forgotten it."""
-
-    stream: StreamKey
-    seqs: Range
-    key_id: bytes
-    chain: tuple[bytes, ...]
-    topic_key_ids: tuple[bytes, ...]
-
-    @classmethod
-    def of(cls, bundle: Bundle, chain: tuple[bytes, ...]) -> "Kept":
-        """Describe a bundle whose signer has this certificate chain."""
-        stream = (bundle.origin, bundle.epoch)
-        return cls(stream, bundle.whole_range, bundle.key_id, chain, bundle.topic_key_ids)
-
-
-@structs.frozen
-class Forgotten:
-    """A stream that the node has forgotten, and the messages that it had seen or skipped."""
-
-    stream: StreamKey
-    seen: tuple[Range, ...]
-
-
-@structs.define
-class _Stream:
-    seqs: Intervals = attrs.field(factory=Intervals)
-    # The first and last sequence numbers that use each topic key, and each certificate.
-    topic_keys: dict[bytes, Range] = attrs.field(factory=dict)
-    signers: dict[bytes, Range] = attrs.field(factory=dict)
-    seen: Intervals | None = None  # once the node has forgotten the stream
-
-
-@attrs.define(eq=False, repr=False)
-class KeptIndex:
-    """Tells the node which keys, certificates and verdicts the overdue bundles still need.
-
-    It also lists the unacknowledged bundles of streams that the node has forgotten. Use it only on
-    the event loop thread.
-
-    Attributes:
-        chains: the signers' certificate chains, by key ID.
-    """
-
-    chains: dict[bytes, tuple[bytes, ...]] = attrs.field(factory=dict)
-    _streams: dict[StreamKey, _Stream] = attrs.field(factory=dict)
-
-    def add(self, kept: Kept) -> None:
-        """Add a bundle. Adding it again has no effect."""
-        stream = self._streams.setdefault(kept.stream, _Stream())
-        stream.seqs.add(*kept.seqs)
-        for key_id in filter(None, kept.topic_key_ids):
-            _widen(stream.topic_keys, key_id, kept.seqs)
-        if kept.chain:
-            _widen(stream.signers, kept.key_id, kept.seqs)
-            self.chains[kept.key_id] = kept.chain
-
-    def on_forgotten(self, forgotten: Forgotten) -> None:
-        """Remember a stream's gaps, if it has bundles, so that FIFO order can report them."""
-        if (stream := self._streams.get(forgotten.stream)) is not None:
-            stream.seen = Intervals.of(forgotten.seen)
-
-    def remove(self, key: StreamKey, seqs: Range) -> None:
-        """Note that the store has deleted a bundle, which need not be in the index."""
-        if (stream := self._streams.get(key)) is not None:
-            stream.seqs.remove(*seqs)
-            if not stream.seqs:
-                del self._streams[key]
-
-    def streams(self) -> Collection[StreamKey]:
-        """Return the streams that have bundles."""
-        return self._streams.keys()
-
-    def seqs(self, key: StreamKey) -> Intervals:
-        """Return a stream's sequence numbers. Do not modify them."""
-        stream = self._streams.get(key)
-        return Intervals() if stream is None else stream.seqs
-
-    def deleted(self, key: StreamKey, first: int, last: int) -> list[Range]:
-        """Return those of these expired messages that are not kept, unless they never arrived."""
-        stream = self._streams.get(key, _Stream())
-        spans = [(first, last)] if stream.seen is None else stream.seen.within(first, last)
-        return [each for span in spans for each in stream.seqs.missing(*span)]
-
-    def sweep(self) -> set[KeyRef]:
-        """Drop the keys and chains that are no longer used, and return the remaining topic keys."""
-        for stream in self._streams.values():
-            for spans in (stream.topic_keys, stream.signers):
-                for key_id in [each for each in spans if not stream.seqs.overlaps(*spans[each])]:
-                    del spans[key_id]
-        signers = {key_id for stream in self._streams.values() for key_id in stream.signers}
-        for key_id in self.chains.keys() - signers:
-            del self.chains[key_id]
-        return {
-            (origin, key_id)
-            for (origin, _), stream in self._streams.items()
-            for key_id in stream.topic_keys
-        }
-
-
-def _widen(spans: dict[bytes, Range], key_id: bytes, seqs: Range) -> None:
-    first, last = spans.get(key_id, seqs)
-    spans[key_id] = (min(first, seqs[0]), max(last, seqs[1]))
-
-
-@runtime_checkable
-class OverdueStore(Protocol):
-    """What a `MessageStore` also needs to keep unacknowledged messages beyond its limits.
-
-    Attributes:
-        kept: an index of the overdue bundles.
-        expired_below: every bundle below this offset is overdue or deleted.
-        interests: the topics of the readers, if they were saved.
-        last_lost: for each of those readers, the last offset that it needed but lost, if any.
-    """
-
-    kept: KeptIndex
-    expired_below: int
-    interests: Mapping[str, Interest]
-    last_lost: Mapping[str, int]
-
-    def set_interest(self, name: str, interest: Interest) -> None:
-        """Save the topics of an existing reader."""
-
-
-def with_overdue(store: object) -> OverdueStore | None:
-    """Return a store if it keeps overdue bundles, or None."""
-    return store if isinstance(store, OverdueStore) else None
+def with_overdue(store: MessageStore | None) -> MessageStore | None:
+    """Return the store."""
+    return store
 
 
 @attrs.define(eq=False, repr=False)
@@ -169,7 +40,7 @@ class Overdue:
 
     Attributes:
         end: the offset that follows the last bundle that became overdue.
-        interests, last_lost: see `OverdueStore`.
+        interests, last_lost: see `MessageStore`.
     """
 
     _max_messages: float

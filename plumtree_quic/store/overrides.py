@@ -2,6 +2,8 @@
 
 import logging
 
+from plumtree_quic.store.contract import MessageStore
+
 logger = logging.getLogger("plumtree_quic")
 
 # A method, its counterpart in the outbox, and what both write.
@@ -11,10 +13,10 @@ _COUNTERPARTS = (
 )
 
 
-def warn_if_bypassed(store: object) -> None:
+def warn_if_bypassed(store: MessageStore) -> None:
     """Log a warning for each overridden method whose data the outbox also writes to disk."""
     for method, counterpart, data in _COUNTERPARTS:
-        if getattr(store, "durable", True) and _overrides_only(store, method, counterpart):
+        if store.durable and _overrides_only(store, method, counterpart):
             logger.warning(
                 "%s overrides %s, but the outbox of durable groups writes %s without calling it; "
                 "override %s too, for example to encrypt them",
@@ -26,11 +28,11 @@ def warn_if_bypassed(store: object) -> None:
             )
 
 
-def _overrides_only(store: object, method: str, counterpart: str) -> bool:
+def _overrides_only(store: MessageStore, method: str, counterpart: str) -> bool:
     """Return whether `method` replaces one that was defined together with `counterpart`."""
     # A wrapper may forward `counterpart` to another store.
     target = getattr(getattr(store, counterpart), "__self__", None)
     owner = next((cls for cls in type(target).__mro__ if counterpart in vars(cls)), None)
     original = vars(owner).get(method) if owner else None
-    actual = getattr(store, method, None)
-    return None not in (original, actual) and getattr(actual, "__func__", actual) is not original
+    actual = getattr(store, method)
+    return original is not None and getattr(actual, "__func__", actual) is not original

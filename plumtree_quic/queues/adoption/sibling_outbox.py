@@ -17,7 +17,7 @@ from plumtree_quic.queues.protocol.job_store.declared import DeclaredGroup
 from plumtree_quic.queues.protocol.job_store.directory import Directory
 from plumtree_quic.queues.protocol.replica.sets import SeqSets, size_of
 from plumtree_quic.store.contract import Committed, MessageStore, Page, StoredBundle
-from plumtree_quic.store.outbox import OutboxContents, OutboxRow, OutboxStore
+from plumtree_quic.store.outbox import OutboxContents, OutboxRow
 from plumtree_quic.wire.values import MAX_SEQ
 
 READ_BYTES = 256 << 10
@@ -43,7 +43,6 @@ class SiblingOutbox:
         ledgers: Mapping[str, bytes],
         contents: OutboxContents | None = None,
     ) -> None:
-        assert isinstance(store, OutboxStore)
         self._store = store
         self._commits: asyncio.Queue[Committed] = asyncio.Queue()
         contents = contents or store.recover_outbox()

@@ -16,7 +16,8 @@ from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.queues.protocol.job_store.directory import Directory
 from plumtree_quic.queues.protocol.replica.sets import SeqSets
-from plumtree_quic.store.outbox import OutboxRow, OutboxStore
+from plumtree_quic.store.contract import MessageStore
+from plumtree_quic.store.outbox import OutboxRow
 from plumtree_quic.wire.outbox import pack_adopted, read_adopted
 
 logger = logging.getLogger("plumtree_quic")
@@ -34,7 +35,7 @@ class Adopted:
             second copy would revive jobs that were finished, retried or discarded meanwhile.
     """
 
-    _store: OutboxStore
+    _store: MessageStore
     seqs: SeqSets[Process] = attrs.field(factory=SeqSets)
     unconfirmed: SeqSets[Process] = attrs.field(factory=SeqSets)
     is_changed: bool = False

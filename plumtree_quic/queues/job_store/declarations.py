@@ -17,7 +17,8 @@ from plumtree_quic.messages.signed import Range
 from plumtree_quic.queues.job_store.saved_ledgers import SavedLedgers
 from plumtree_quic.queues.protocol.job_store.declared import DeclaredGroup
 from plumtree_quic.runtime.instance import AUTO
-from plumtree_quic.store.outbox import OutboxContents, OutboxStore
+from plumtree_quic.store.contract import MessageStore
+from plumtree_quic.store.outbox import OutboxContents
 
 
 def parse_declaration(
@@ -38,17 +39,12 @@ def parse_declaration(
     return Declaration(name, tuple(sorted(patterns)), tuple(sorted(set(identities))), others)
 
 
-def check_store(store: object, storage: StorageConfig, *, has_state_dir: bool) -> None:
+def check_store(store: MessageStore | None, storage: StorageConfig, *, has_state_dir: bool) -> None:
     """Raise ConfigError unless a node with this store and these settings has an outbox."""
     if store is None and not (storage.enabled and has_state_dir):
         raise ConfigError(
             "keep_for requires a store on disk; set storage.enabled and state_dir, or pass a "
             "SqliteStore as store="
-        )
-    if store is not None and not isinstance(store, OutboxStore):
-        raise ConfigError(
-            f"keep_for requires a store with an outbox, which {type(store).__name__} lacks; see "
-            "plumtree_quic.store.outbox.OutboxStore"
         )
 
 

@@ -33,7 +33,7 @@ from plumtree_quic.queues.protocol.job_store.offer_planner import POLL_INTERVAL_
 from plumtree_quic.queues.protocol.replica.forwarder import MAX_BACKLOG_AGE_S
 from plumtree_quic.queues.protocol.replica.sets import SeqSets, size_of
 from plumtree_quic.store.contract import MessageStore, StoredBundle
-from plumtree_quic.store.outbox import OutboxContents, OutboxStore
+from plumtree_quic.store.outbox import OutboxContents
 from plumtree_quic.store.overrides import warn_if_bypassed
 from plumtree_quic.wire.job_stores import declared_topics, pack_declarations
 
@@ -107,7 +107,7 @@ class JobIndexer:
 
     def open_outbox(
         self,
-        store: OutboxStore,
+        store: MessageStore,
         contents: OutboxContents,
         retention_s: float,
         when_durable: Callable[[int], Awaitable[None]],

@@ -65,7 +65,7 @@ from plumtree_quic.runtime.state import NodeState
 from plumtree_quic.runtime.supervisor import SupervisedTask
 from plumtree_quic.store.factory import max_message_age_s
 from plumtree_quic.store.memory import MemoryStore
-from plumtree_quic.store.outbox import OutboxContents, OutboxStore
+from plumtree_quic.store.outbox import OutboxContents
 from plumtree_quic.wire.job_stores import pack_offer, read_answer
 
 logger = logging.getLogger("plumtree_quic")
@@ -205,7 +205,7 @@ class JobStore:
         is_short = store is not None and store.retention_s < MIN_EXTENDED_RETENTION_S
         default_s = store.retention_s if store is not None and is_short else MAX_KEPT_S
         retention_s = storage.work_retention or default_s
-        if store is not None and isinstance(store, OutboxStore):
+        if store is not None:
             indexer.open_outbox(store, contents, retention_s, self._streams.when_durable)
             if store.durable:
                 self._driver.publisher.declare_with(indexer.declarations)

@@ -26,9 +26,9 @@ from plumtree_quic.queues.job_store.adopted import Adopted
 from plumtree_quic.queues.job_store.outbox_keys import OutboxKeys
 from plumtree_quic.queues.job_store.outbox_pools import NO_GROUP, Failed, Holders, Pool, Pools
 from plumtree_quic.queues.protocol.replica.sets import SeqSets
-from plumtree_quic.store.contract import Page, StoredBundle
+from plumtree_quic.store.contract import MessageStore, Page, StoredBundle
 from plumtree_quic.store.memory import ENTRY_OVERHEAD_BYTES
-from plumtree_quic.store.outbox import OutboxRow, OutboxStore, outbox_max_messages
+from plumtree_quic.store.outbox import OutboxRow, outbox_max_messages
 from plumtree_quic.wire.values import MAX_SEQ
 
 UNDECLARED_SHARE = 0.25
@@ -92,7 +92,7 @@ class Outbox:
         max_share: returns the `undeclared_share` above which a pool's rows are evicted.
     """
 
-    _store: OutboxStore
+    _store: MessageStore
     keys: OutboxKeys
     adopted: Adopted
     retention_s: float

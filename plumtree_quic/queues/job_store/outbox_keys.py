@@ -15,7 +15,8 @@ from plumtree_quic.errors import WireError
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keys import KeyRef
 from plumtree_quic.security.private.keyring import Keyring, TopicKey
-from plumtree_quic.store.outbox import OutboxRow, OutboxStore
+from plumtree_quic.store.contract import MessageStore
+from plumtree_quic.store.outbox import OutboxRow
 from plumtree_quic.wire.outbox import pack_chain, pack_key, read_chain, read_key
 
 logger = logging.getLogger("plumtree_quic")
@@ -30,7 +31,7 @@ RECHECK_INTERVAL_S = 1.0
 class OutboxKeys:
     """Counts the rows that need each chain and key. Call `restore` first."""
 
-    _store: OutboxStore
+    _store: MessageStore
     _trust: Trust
     _keyring: Keyring
     _chain_counts: Counter[bytes] = attrs.field(factory=Counter)

@@ -49,7 +49,7 @@ class OwnStreams:
         return is_former
 
     async def search(self, reader: RetainedReader) -> None:
-        """Find the IDs that were not saved: by a custom store, by 0.3.0, or because of a crash."""
+        """Find the IDs that the store does not list: after a crash, or if 0.3.0 wrote it."""
         identity = self._local_id.identity
         for stream in sorted(reader.streams(), key=lambda each: -each[1]):
             origin = reader.origin_of(stream)

@@ -6,7 +6,7 @@ silence the alert about too few keepers.
 
 from collections.abc import Iterable
 
-from plumtree_quic.store.outbox import OutboxStore
+from plumtree_quic.store.contract import MessageStore
 
 _VALUE_PREFIX = "reduced "
 
@@ -14,7 +14,7 @@ _VALUE_PREFIX = "reduced "
 class Reductions:
     """A set of group names, which is stored among the values of the outbox."""
 
-    def __init__(self, store: object, value_names: Iterable[str]) -> None:
+    def __init__(self, store: MessageStore | None, value_names: Iterable[str]) -> None:
         self._store = store
         self._keys = {each for each in value_names if each.startswith(_VALUE_PREFIX)}
 
@@ -23,13 +23,13 @@ class Reductions:
 
     def add(self, name: str) -> None:
         """Add a declared group."""
-        assert isinstance(self._store, OutboxStore)
+        assert self._store is not None
         self._keys.add(_VALUE_PREFIX + name)
         self._store.put_outbox_value(_VALUE_PREFIX + name, b"1")
 
     def discard(self, name: str) -> None:
         """Remove a group, if it is present."""
         if name in self:
-            assert isinstance(self._store, OutboxStore)
+            assert self._store is not None
             self._keys.remove(_VALUE_PREFIX + name)
             self._store.forget_outbox_value(_VALUE_PREFIX + name)

@@ -1,4 +1,4 @@
-"""Saves a job store's ledgers in the message store. Without a `LedgerStore`, they stay in memory.
+"""Saves a job store's ledgers in the message store. Without one, they stay in memory.
 
 Declared groups are saved in the outbox instead.
 """
@@ -16,8 +16,7 @@ from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.job_stores import SavedLedger
 from plumtree_quic.queues.protocol.job_store.declared import DeclaredGroup
 from plumtree_quic.queues.protocol.job_store.directory import Directory
-from plumtree_quic.store.contract import LedgerStore
-from plumtree_quic.store.outbox import OutboxStore
+from plumtree_quic.store.contract import MessageStore
 from plumtree_quic.wire.job_stores import (
     pack_ledger,
     pack_node_ids,
@@ -47,7 +46,7 @@ class SavedLedgers:
         written_bytes: the total size of the writes.
     """
 
-    _store: object
+    _store: MessageStore | None
     _recovered: Mapping[str, bytes]
     corrupt_names: set[str] = attrs.field(factory=set)
     written_bytes: int = 0
@@ -108,7 +107,7 @@ class SavedLedgers:
 
     def save_node_ids(self, node_ids: Iterable[NodeId]) -> None:
         """Replace the IDs."""
-        if isinstance(self._store, LedgerStore):
+        if self._store is not None:
             self._store.put_ledger(_NODE_IDS, pack_node_ids(node_ids))
 
     def save(self, directory: Directory, *, is_last: bool = False) -> int:
@@ -117,7 +116,7 @@ class SavedLedgers:
         by_name = {
             f"{each.ledger.handler} {each.ledger.identity}": each for each in directory.groups
         }
-        if not (by_name or self._saved) or not isinstance(store, LedgerStore):
+        if not (by_name or self._saved) or store is None:
             for group in directory.groups:
                 group.ledger.has_unsaved_failures = False  # they end with its jobs
             return 0
@@ -144,7 +143,7 @@ class SavedLedgers:
     def save_declared(self, groups: Mapping[str, DeclaredGroup]) -> int:
         """Like `save`, for the declared groups."""
         store = self._store
-        if not (groups or self._declared_names) or not isinstance(store, OutboxStore):
+        if not (groups or self._declared_names) or store is None:
             return 0
         ticket = 0
         for name, group in groups.items():
