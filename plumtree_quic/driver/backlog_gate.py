@@ -12,7 +12,7 @@ from plumtree_quic.proto.flow.controller import QUERY_TIMEOUT_S
 from plumtree_quic.proto.flow.coverage import KEY_PREFIX_BYTES
 
 if TYPE_CHECKING:
-    from plumtree_quic.driver.driver import Driver
+    from plumtree_quic.driver.components import Components
 
 # A publisher that still waits has repeated its query by then.
 WAITER_TTL_S = 2 * QUERY_TIMEOUT_S
@@ -27,7 +27,7 @@ class BacklogGate:
         backlog_fill: see `Puller.backlog_fill`.
     """
 
-    _driver: "Driver"
+    _driver: "Components"
     _waiters: dict[bytes, float] = attrs.field(factory=dict, init=False)
     admits: Callable[[tuple[NodeId, int], int, int], bool] = lambda *_: True
     backlog_fill: Callable[[], float] = lambda: 0.0
@@ -36,11 +36,6 @@ class BacklogGate:
     def max_lag_s(self) -> float:
         """See `Receivers.max_lag_s`."""
         return self._driver.core.tracker.flow.receivers.max_lag_s
-
-    @property
-    def is_catch_up_paused(self) -> bool:
-        """Whether missed messages are left with the peers until a subscriber has made room."""
-        return self._driver.core.broadcasts.puller.is_paused(self._driver.loop.time())
 
     def fill(self) -> float:
         """Call `backlog_fill`, which is set only after the core has been created."""

@@ -15,7 +15,7 @@ from plumtree_quic.proto.flow.coverage import KEY_PREFIX_BYTES, MAX_QUERY_IDS
 from plumtree_quic.proto.flow.shared_queries import QueryPlanner, Span
 
 if TYPE_CHECKING:
-    from plumtree_quic.driver.driver import Driver
+    from plumtree_quic.driver.components import Components
 
 _Result = tuple[int, tuple[NodeId, ...]]
 """How many members have confirmed, and which have not."""
@@ -42,7 +42,7 @@ class CoverageChecker:
         is_active: whether `advance` and `next_deadline` must be called.
     """
 
-    def __init__(self, driver: "Driver") -> None:
+    def __init__(self, driver: "Components") -> None:
         self._driver = driver
         self.is_active = False
         self._planner: QueryPlanner[_Call] = QueryPlanner(lambda: self._members().keys())

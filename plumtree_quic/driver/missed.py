@@ -12,7 +12,7 @@ from plumtree_quic.proto.broadcast.streams import Stream
 from plumtree_quic.store.contract import StreamKey
 
 if TYPE_CHECKING:
-    from plumtree_quic.driver.driver import Driver
+    from plumtree_quic.driver.components import Components
 
 # A restarted node expects the gaps in its baseline to be offered within this long.
 OFFER_TIMEOUT_S = 2 * SYNC_GRACE_S
@@ -22,7 +22,7 @@ OFFER_TIMEOUT_S = 2 * SYNC_GRACE_S
 class MissedMessages:
     """The messages that a started driver has missed, and its progress in fetching them."""
 
-    _driver: "Driver"
+    _driver: "Components"
 
     @property
     def has_predecessor(self) -> bool:
@@ -32,8 +32,9 @@ class MissedMessages:
     @property
     def is_paused(self) -> bool:
         """Whether the node itself is the reason why no missed message arrives."""
-        is_joining = self.has_predecessor and not self._driver.core.broadcasts.baseline.is_set
-        return is_joining or self._driver.backlog_gate.is_catch_up_paused
+        broadcasts = self._driver.core.broadcasts
+        is_joining = self.has_predecessor and not broadcasts.baseline.is_set
+        return is_joining or broadcasts.puller.is_paused(self._driver.loop.time())
 
     def is_syncing(self, now: float) -> bool:
         """Return whether a new link's peer has yet to say which messages it offers."""

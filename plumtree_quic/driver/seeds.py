@@ -11,7 +11,7 @@ from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId
 
 if TYPE_CHECKING:
-    from plumtree_quic.driver.driver import Driver
+    from plumtree_quic.driver.components import Components
 
 
 @structs.frozen(kw_only=True)
@@ -55,7 +55,7 @@ class JoinProgress:
 class Seeds:
     """The seeds of a started driver. Each is a "host:port", and may be the node's own address."""
 
-    _driver: "Driver"
+    _driver: "Components"
 
     def dial(self, seeds: Collection[str], *, configured: Collection[str]) -> list[str]:
         """Start dialing these seeds, and return them without the node's advertised address."""

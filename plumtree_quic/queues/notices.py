@@ -22,7 +22,7 @@ from plumtree_quic.driver.clocks import wall_ms
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.driver.link_stats import LinkStats
 from plumtree_quic.errors import PlumtreeError, WireError
-from plumtree_quic.ids import NodeId, member_key
+from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.builtin_names import (
     GROUP_PREFIX,
     NOTICE_HANDLER,
@@ -40,7 +40,6 @@ from plumtree_quic.queues.protocol.job_store.directory import (
 from plumtree_quic.queues.protocol.job_store.notice_table import (
     LiveReplica,
     NoticeTable,
-    is_default,
 )
 from plumtree_quic.rates import TokenBucket
 from plumtree_quic.rpc.requests import OutgoingRequest, Requests
@@ -266,9 +265,6 @@ class Notices:
             is_due = len(peer.known) < len(notices) and now >= peer.retry_at
             if is_due and self._should_tell(link, now - peer.linked_at):
                 unsent = [each for digest, each in notices.items() if digest not in peer.known]
-                if not self._knows_default_groups(link.peer):
-                    # It would wait for replicas that it cannot see, and report their jobs as lost.
-                    unsent = [each for each in unsent if not is_default(each)]
                 # Newest first, or a job store could use up its ledgers on evicted notices.
                 unsent.sort(key=lambda each: (each.shape is not None, -each.signed_at))
                 # One identity's throttled retirements must not hold up the others' descriptions.
@@ -277,10 +273,6 @@ class Notices:
                 peer.known.update(each.digest for each in unsent)
                 peer.call_count += len(unsent)
                 yield from ((link.peer, peer, each) for each in unsent)
-
-    def _knows_default_groups(self, peer: NodeId) -> bool:
-        member = self._driver.members.get(member_key(peer))
-        return member is not None and member.record.keeps_jobs
 
     def _should_tell(self, link: LinkProtocol, age_s: float) -> bool:
         """Skip the brief links of requests, which can come to connect all pairs of members."""

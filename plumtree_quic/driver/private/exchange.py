@@ -66,10 +66,9 @@ class KeyExchange:
         timeout_s: float,
         can_hold_keys: bool,
     ) -> None:
-        self._driver = driver
         self._wall_ms = wall_ms
-        pacer = KeyPacer(self._version_of)
-        self.server = KeyServer(driver, admission, keyring, sealer, pacer)
+        self._pacer = KeyPacer(lambda peer: driver.endpoint.link(peer) is not None)
+        self.server = KeyServer(driver, admission, keyring, sealer)
         self.relay = KeyRelay(
             driver,
             admission=admission,
@@ -85,7 +84,7 @@ class KeyExchange:
             persistence,
             keyring,
             self.server,
-            pacer,
+            self._pacer,
             rng,
             timeout_s=timeout_s,
             can_hold_keys=can_hold_keys,
@@ -104,9 +103,10 @@ class KeyExchange:
             is_durable=store is not None and store.durable,
         )
 
-    def _version_of(self, peer: NodeId) -> tuple[int, int] | None:
-        link = self._driver.endpoint.link(peer)
-        return None if link is None else link.version
+    def link_down(self, peer: NodeId) -> None:
+        """Forget the requests to and from a disconnected peer."""
+        self.server.link_down(peer)
+        self._pacer.link_down(peer)
 
     def on_frame(self, link: LinkProtocol, peer: NodeId, frame: Frame, now: float) -> None:
         """Dispatch one of the `KEY_FRAMES`."""

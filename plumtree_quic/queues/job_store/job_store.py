@@ -220,7 +220,7 @@ class JobStore:
         member = self._driver.members.get(stream[0])
         if member is None or member.epoch != stream[1]:
             return False
-        return member.record.has_disk_outbox or (member.is_live and member.record.keeps_jobs)
+        return member.record.has_disk_outbox or member.is_live
 
     def on_published(self) -> None:
         """Note that this node has published."""
