@@ -49,12 +49,11 @@ SUBMODULES = {
     "plumtree_quic.logs": ("JsonLines Limit", "monitoring.md"),
     "plumtree_quic.observe.measures": ("Measures", None),
     "plumtree_quic.store.contract": (
-        "KeyStore ChainStore LedgerStore StoredBundle StoredStream StoredKey Page Recovered "
-        "ReaderState Committed StreamKey Decode check_reader READERS_MAX READER_NAME_BYTES_MAX "
-        "ACKED_RUNS_MAX",
+        "StoredBundle StoredStream StoredKey Page Recovered ReaderState Committed StreamKey Decode "
+        "check_reader READERS_MAX READER_NAME_BYTES_MAX ACKED_RUNS_MAX",
         None,
     ),
-    "plumtree_quic.store.outbox": ("OutboxStore OutboxRow OutboxContents", None),
+    "plumtree_quic.store.outbox": ("OutboxRow OutboxContents", None),
 }
 MODULE_OF = dict.fromkeys(plumtree_quic.__all__, "plumtree_quic") | {
     name: module for module, (names, _) in SUBMODULES.items() for name in names.split()
@@ -103,8 +102,8 @@ SAME_METHODS = {
     "BlockingNode": ["Node"],
     "AsyncClient": ["Client"],
     "BlockingNet": ["Net"],
-    "MemoryStore": ["MessageStore", "KeyStore", "ChainStore", "LedgerStore", "OutboxStore"],
-    "SqliteStore": ["MessageStore", "KeyStore", "ChainStore", "LedgerStore", "OutboxStore"],
+    "MemoryStore": ["MessageStore"],
+    "SqliteStore": ["MessageStore"],
 }
 # Expansions of type aliases and type variables.
 TYPES = {

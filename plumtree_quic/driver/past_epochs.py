@@ -34,11 +34,6 @@ _JOINED_FORMAT = struct.Struct(">Q")
 _RECORD_FORMAT = struct.Struct(">16sQQ")  # origin, epoch, last sequence number
 
 
-def with_outbox(store: MessageStore | None) -> MessageStore | None:
-    """Return the store."""
-    return store
-
-
 @attrs.define(eq=False, repr=False)
 class PastEpochs:
     """The latest past epoch of each origin, and the last message that this node saw in it."""

@@ -16,11 +16,6 @@ MAX_GUEST_USERS = 64
 _SEPARATOR = "\0"
 
 
-def subscription_key(_store: object, name: str, uid: int | None) -> str:
-    """See `reader_key`."""
-    return reader_key(name, uid)
-
-
 def reader_key(name: str, uid: int | None) -> str:
     """Return the store key for a name. `uid` identifies a guest, or is None for the owner.
 

@@ -1,17 +1,16 @@
-"""The interface to a store's outbox, which holds bundles until durable groups have finished them.
+"""The value types of a store's outbox, which holds bundles until durable groups finish them.
 
 The store applies no limits or expiry to its outbox. queues/job_store/outbox.py decides what is in
 it.
 """
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple, Protocol, runtime_checkable
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.signed import Bundle, Range
-from plumtree_quic.store.contract import Page, StreamKey
 
-__all__ = ["OutboxContents", "OutboxRow", "OutboxStore"]
+__all__ = ["OutboxContents", "OutboxRow"]
 
 DEFAULT_OUTBOX_MESSAGES = 100_000
 
@@ -58,45 +57,6 @@ class OutboxContents(NamedTuple):
 
     rows: Sequence[OutboxRow]
     values: Mapping[str, bytes]
-
-
-@runtime_checkable
-class OutboxStore(Protocol):
-    """What a `MessageStore` also needs to keep durable work beyond its retention.
-
-    The writes are ordered with the store's other writes, and return a ticket. A corrupt row is
-    logged, counted in `store_corrupt`, and treated as absent.
-
-    Attributes:
-        messages_max, bytes_max: the store's limits. The outbox has a budget of the same size,
-            but see `outbox_max_messages`.
-    """
-
-    messages_max: int | None
-    bytes_max: int
-
-    def recover_outbox(self) -> OutboxContents:
-        """Return what `open` has found. Call this once after each `open`. It does not block."""
-
-    def put_outbox_row(self, bundle: Bundle, origin: NodeId, *, is_own: bool) -> int:
-        """Store a bundle, replacing any of its stream with the same first sequence number."""
-
-    def forget_outbox_rows(self, key: StreamKey, ranges: Sequence[Range]) -> int:
-        """Delete the bundles that begin in these ranges.
-
-        On a full disk, the deletion may be committed ahead of earlier writes, to make room.
-        """
-
-    def read_outbox(
-        self, key: StreamKey, first: int, last: int, bytes_max: int, done: Callable[[Page], None]
-    ) -> None:
-        """Like `MessageStore.read`. The bundles have neither an offset nor a hop count."""
-
-    def put_outbox_value(self, name: str, data: bytes) -> int:
-        """Store a value, such as a declaration or a key, replacing any with the same name."""
-
-    def forget_outbox_value(self, name: str) -> int:
-        """Delete a value."""
 
 
 def outbox_max_messages(messages_max: int | None) -> int:

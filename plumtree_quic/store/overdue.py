@@ -15,7 +15,7 @@ import attrs
 
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.signed import Bundle, Range
-from plumtree_quic.store.contract import ACKED_RUNS_MAX, BOOKMARK_NAME, MessageStore
+from plumtree_quic.store.contract import ACKED_RUNS_MAX, BOOKMARK_NAME
 from plumtree_quic.store.interest import Interest, Readers
 from plumtree_quic.store.names import split_key
 
@@ -27,11 +27,6 @@ INDEX_OVERHEAD_BYTES = 250
 
 Needs = dict[str, Intervals]
 """The offsets in one bundle that each reader still needs, if it needs any."""
-
-
-def with_overdue(store: MessageStore | None) -> MessageStore | None:
-    """Return the store."""
-    return store
 
 
 @attrs.define(eq=False, repr=False)

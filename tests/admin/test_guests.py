@@ -15,7 +15,6 @@ from plumtree_quic import (
     AsyncClient,
     LocalProtocolError,
     MemoryStore,
-    MessageStore,
     NotAllowed,
     PlumtreeConfig,
     SqliteStore,
@@ -32,10 +31,11 @@ from plumtree_quic.client.protocol.frames import (
     pack,
 )
 from plumtree_quic.store.contract import READERS_MAX
-from plumtree_quic.store.names import MAX_GUEST_USERS, subscription_key
+from plumtree_quic.store.names import MAX_GUEST_USERS, reader_key
 from plumtree_quic.system import NO_ID
 from tests.rigs import nodes, other_user
 from tests.rigs.clients import read
+from tests.rigs.durable import WrappedStore
 from tests.rigs.other_user import GROUP
 from tests.rigs.waiting import WAIT_S, until
 
@@ -165,11 +165,11 @@ async def test_open_name_blocks_only_its_own_user(host):
 
 @pytest.mark.parametrize("uid", [BOB, OWNER])
 async def test_crafted_name_cannot_reach_another_namespace(host, uid):
-    async with host.node(store := MemoryStore()), host.client(ALICE) as alice:
+    async with host.node(MemoryStore()), host.client(ALICE) as alice:
         await create(alice)
         async with host.client(uid) as other:
             for name in (
-                subscription_key(store, "billing", ALICE),
+                reader_key("billing", ALICE),
                 "\0billing",
                 "billing\0",
                 "x" * 256,
@@ -224,7 +224,7 @@ async def test_guests_cannot_use_up_the_names_of_others(host):
             with pytest.raises(StoreError, match=r"limit is 64 durable subscription names"):
                 await create(bob)
         for uid in range(BOB + 1, BOB + MAX_GUEST_USERS - 1):
-            store.reader(subscription_key(store, "x", uid))
+            store.reader(reader_key("x", uid))
         async with host.client(BOB + 1_000) as late:
             with pytest.raises(StoreError, match="limit is 64 users"):
                 await create(late)
@@ -235,30 +235,17 @@ async def test_guests_cannot_use_up_the_names_of_others(host):
             await create(node, str(number))
 
 
-def released_store():
-    """Return a custom store that has only the members of `MessageStore`."""
-    inner = MemoryStore()
-    members = {*vars(MessageStore), *MessageStore.__annotations__}
-
-    class Custom:
-        def __getattr__(self, name):
-            if name not in members:
-                raise AttributeError(name)
-            return getattr(inner, name)
-
-    return Custom()
-
-
-async def test_custom_store_serves_the_owner_and_gives_guests_no_names(host):
-    async with host.node(released_store()) as node, host.client(OWNER) as owner:
+async def test_wrapped_store_keeps_the_names_of_users_apart(host):
+    async with (
+        host.node(WrappedStore(MemoryStore())) as node,
+        host.client(OWNER) as owner,
+        host.client(ALICE) as alice,
+    ):
         await create(owner)
+        await create(alice)
         await node.broadcast(b"1")
-        async with host.client(ALICE) as alice:
-            with pytest.raises(StoreError, match="Custom does not isolate"):
-                await create(alice)
-            async with alice.subscribe(since=0) as messages:
-                assert (await read(messages)).payload == b"1"
         assert await consume(owner, 1) == [b"1"]
+        assert await consume(alice, 1) == [b"1"]
 
 
 async def test_unmapped_users_get_no_names(host):

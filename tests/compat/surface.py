@@ -67,7 +67,7 @@ INTERNAL = re.compile(
     r"|is_waiting|lose|loss_risk|matches|miss|note_progress|on_capacity|on_chunk"
     r"|on_gap|on_message_dropped|on_room|patterns|put|put_all|release_ready|remove_origin|settle"
     r"|signal_gap|start_at|take|unread|wants)"
-    r"|\w+Store\.(isolates_users|knows_reader)"
+    r"|\w+Store\.knows_reader"
     r"|QuicConfig\.(ca_fault|ca_problem|has_crls|look|poll|read_crls|reload_with|take)"
     r"|Client\.parts|Fault\.path"
     r"|(RawValue|Written)\.(meant|normalized|note)"

@@ -105,11 +105,3 @@ def test_other_values_are_passed_on(store):
     store.put_outbox_value("adopted", b"1")
     values = store.recover_outbox().values
     assert PastEpochs(store).restore(values, 200, joined=True) == {"adopted": b"1"}
-
-
-def test_store_type_is_not_checked_again_for_each_member(store, monkeypatch):
-    epochs = start(store, 200)
-    monkeypatch.setattr(past_epochs, "OutboxStore", None)  # any further check would raise
-    epochs.on_member(B, 60, 200)
-    monkeypatch.undo()
-    assert not start(store, 300).predates_join(B, 60)

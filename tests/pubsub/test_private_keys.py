@@ -33,29 +33,13 @@ def policy(text):
 B_READS = policy(policy_text("b"))
 
 
-class OlderStore:
-    """A custom durable store with only the methods of release 0.2.0."""
-
-    def __init__(self, path):
-        self._store = SqliteStore(path)
-
-    def __getattr__(self, name):
-        if name in ("put_key", "forget_key"):
-            raise AttributeError(name)
-        return getattr(self._store, name)
-
-
-async def test_custom_store_without_keys_works_only_on_a_node_that_needs_none(pki, tmp_path):
-    with pytest.raises(ConfigError, match="OlderStore would lose the keys"):
-        await nodes.node(pki, "b", policy=B_READS, store=OlderStore(tmp_path / "b.db")).start()
-    relay = nodes.node(pki, "c", policy=B_READS, store=OlderStore(tmp_path / "c.db"))
+async def test_relay_stores_private_messages_without_reading_them(pki, tmp_path):
+    relay = nodes.node(pki, "c", policy=B_READS, store=SqliteStore(tmp_path / "c.db"))
     async with running(*(nodes.node(pki, name, policy=B_READS) for name in "ab"), relay) as (a, *_):
         await (await a.broadcast(b"4.20", "pay.eu")).covered()
         await a.broadcast(b"open", "news")
         assert payloads(await collect(relay.subscribe(since=0), 1)) == [b"open"]
         assert relay.stats()["store_messages"] == 2
-        with pytest.raises(NotAllowed, match="add put_key and forget_key"):
-            await relay.broadcast(b"", "pay.eu")
 
 
 async def test_private_topics_require_signatures(pki):

@@ -29,10 +29,14 @@ def expiring(seconds, **settings):
     return PlumtreeConfig.lan(message_cache_ttl=seconds, storage=storage, **settings)
 
 
-class StoreWithoutOutbox(MemoryStore):
-    """Like a custom store that was written for 0.4.0."""
+class WrappedStore:
+    """A custom store that forwards everything to a built-in one."""
 
-    put_outbox_row = None
+    def __init__(self, store):
+        self._store = store
+
+    def __getattr__(self, name):
+        return getattr(self._store, name)
 
 
 class Shop:

@@ -7,7 +7,7 @@ import attrs
 import pytest
 
 from plumtree_quic import MemoryStore, SqliteStore
-from plumtree_quic.store.contract import KeyStore, StoredKey
+from plumtree_quic.store.contract import StoredKey
 from tests.rigs.broadcast import node
 from tests.rigs.store import opened
 
@@ -24,7 +24,6 @@ def recovered_keys(store):
 @pytest.mark.parametrize("is_durable", [False, True])
 def test_keys_are_replaced_forgotten_and_recovered(tmp_path, is_durable, topics):
     store = SqliteStore(tmp_path / "messages.db") if is_durable else MemoryStore()
-    assert isinstance(store, KeyStore)
     renewed = attrs.evolve(FIRST, used_until_ms=2_000, topics=topics)
     with opened(store):
         for key in (FIRST, SECOND, renewed):

@@ -6,7 +6,6 @@ from contextlib import closing
 import pytest
 
 from plumtree_quic import MemoryStore, SqliteStore
-from plumtree_quic.store.contract import LedgerStore
 from tests.rigs.store import opened
 
 
@@ -18,7 +17,6 @@ def recovered(store):
 @pytest.mark.parametrize("is_durable", [False, True])
 def test_ledgers_are_replaced_forgotten_and_recovered(tmp_path, is_durable):
     store = SqliteStore(tmp_path / "messages.db") if is_durable else MemoryStore()
-    assert isinstance(store, LedgerStore)
     with opened(store):
         for name, data in (("a", b"1"), ("b", b"2"), ("a", b"3")):
             store.put_ledger(name, data)

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from plumtree_quic import MemoryStore
-from plumtree_quic.store.outbox import OutboxRow, OutboxStore
+from plumtree_quic.store.outbox import OutboxRow
 from tests.rigs.broadcast import key, node
 from tests.rigs.store import opened, signed, sqlite_store
 
@@ -38,7 +38,6 @@ def recovered(store, now_ms=0):
 
 
 def test_rows_outlive_limits_expiry_and_their_stream(store):
-    assert isinstance(store, OutboxStore)
     bundles = [signed(first, count=3, key_id=b"k" * 16, signed_at=first) for first in (7, 1, 4)]
     with opened(store) as driven:
         for bundle in bundles:

@@ -13,7 +13,7 @@ from plumtree_quic.pubsub.bookmark import pop_bookmark, set_bookmark
 from plumtree_quic.store import memory
 from plumtree_quic.store.contract import ACKED_RUNS_MAX, BOOKMARK_NAME, READERS_MAX
 from plumtree_quic.store.interest import Interest
-from plumtree_quic.store.names import subscription_key
+from plumtree_quic.store.names import reader_key
 from plumtree_quic.store.overdue import MAX_OVERDUE_S
 from plumtree_quic.wire import build_bundle, parse_bundle
 from tests.rigs.broadcast import key, node
@@ -130,7 +130,7 @@ def test_overdue_messages_have_a_budget_of_their_own(rig):
 def test_other_users_fill_only_half_of_the_budget(rig):
     store = rig.open(bytes_max=45_000)
     rig.subscribe()
-    rig.subscribe(subscription_key(store, "r", 1000), Interest(("news",)))
+    rig.subscribe(reader_key("r", 1000), Interest(("news",)))
     for topic in ["orders.eu"] + ["news"] * 20:
         rig.put(topic, size=10_000)
     assert rig.offsets() == [1, 2, 18, 19, 20, 21]
@@ -196,7 +196,7 @@ def test_bookmark_takes_no_name(rig):
     bookmark_orders(store)
     assert pop_bookmark(rig.open(), None) == (1, None)
     with pytest.raises(StoreError, match="reserved"):
-        subscription_key(store, BOOKMARK_NAME, None)
+        reader_key(BOOKMARK_NAME, None)
 
 
 @pytest.mark.parametrize(("topic", "lost"), [("orders.eu", 1), ("news", 0)])

@@ -5,7 +5,6 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import cast
 
 import attrs
 
@@ -132,9 +131,7 @@ class JobIndexer:
         for origin, epoch in {(row.origin, row.epoch): None for row in rows if row.is_own}:
             self.add_own((member_key(origin), epoch), origin)
         outbox.restore(rows, contents.values)
-        self.intake = Intake(
-            driver, cast(MessageStore, store), self._directory, self.own, self.reader, outbox
-        )
+        self.intake = Intake(driver, store, self._directory, self.own, self.reader, outbox)
         for group in self._directory.groups:
             for stream, seqs in group.ledger.pending.items():
                 outbox.note_absent(stream, seqs.ranges())

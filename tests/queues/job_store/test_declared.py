@@ -24,7 +24,6 @@ from tests.queues.job_store.test_keepers import private, stop  # noqa: F401
 from tests.rigs import inside
 from tests.rigs.durable import (
     Shop,
-    StoreWithoutOutbox,
     kept,
     number_of,
     problems,
@@ -95,7 +94,7 @@ async def test_invalid_declaration_is_rejected(arguments):
 async def test_declaration_requires_an_outbox_and_cannot_conflict():
     in_memory = PlumtreeConfig.lan(storage=StorageConfig(enabled=True))
     async with cluster(0) as net:
-        for options in ({}, {"config": in_memory}, {"store": StoreWithoutOutbox()}):
+        for options in ({}, {"config": in_memory}):
             with pytest.raises(ConfigError, match="keep_for requires a store"):
                 net.node("web", **options).keep_for("g", topics="t", replicas="/node/b")
         web = net.node("web", store=MemoryStore())

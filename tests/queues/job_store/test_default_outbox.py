@@ -7,18 +7,17 @@ import pytest
 
 from plumtree_quic import GiveUp, MemoryStore
 from tests.rigs.bursts import OUTBOX_JOBS, burst, keeper_of, outbox_jobs, services, waited_s
-from tests.rigs.durable import StoreWithoutOutbox, number_of
+from tests.rigs.durable import number_of
 from tests.rigs.private import policy_text, virtual
 
 pytestmark = pytest.mark.slow
 
 QUIET = {"probe_interval": 10, "suspicion_timeout": 10, "maintenance_interval": 0}
 KINDS = {
-    "small": ("orders", 0, None),
-    "private": ("pay.card", 0, None),
-    "large": ("orders", 100_000, None),
-    "large and private": ("pay.card", 100_000, None),
-    "store without an outbox": ("orders", 0, StoreWithoutOutbox),
+    "small": ("orders", 0),
+    "private": ("pay.card", 0),
+    "large": ("orders", 100_000),
+    "large and private": ("pay.card", 100_000),
 }
 
 
@@ -40,9 +39,9 @@ async def listed(jobs):
 @pytest.mark.parametrize("kind", KINDS)
 @virtual
 async def test_jobs_outlast_the_only_worker(private, kind, outage_s):
-    topic, size, store = KINDS[kind]
+    topic, size = KINDS[kind]
     async with services(private, outbox_jobs=1_000, max_message_size=1 << 20, **QUIET) as net:
-        web = await net.start(store=store and store())
+        web = await net.start()
         worker = await net.worker(topic=topic, call_s=0)
         await burst(web, range(3), topic, size=size, interval_s=0.5)
         await worker.stop()

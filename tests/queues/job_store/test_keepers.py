@@ -306,35 +306,6 @@ async def test_last_replica_gives_back_a_message_that_waits_for_a_retry():
         assert (await take_all(letters), shop.calls, +shop.losses) == ([], [0], {})
 
 
-class PlainStore:
-    """A custom store from before ledgers existed."""
-
-    def __init__(self):
-        self.store = MemoryStore()
-
-    def __getattr__(self, name):
-        if name in ("put_ledger", "forget_ledger", "messages_max", "bytes_max"):
-            raise AttributeError(name)
-        return getattr(self.store, name)
-
-
-@virtual
-async def test_store_without_ledgers_keeps_the_position_in_memory():
-    async with cluster(1) as net:
-        shop, store = Shop(net), PlainStore()
-        web = await shop.open(store=store)
-        await shop.add()
-        await shop.publish(5)
-        await shop.stop()
-        await shop.publish(5)
-        await shop.add()
-        await asyncio.sleep(5)
-        await stop(web)
-        await shop.open(store=store)
-        await asyncio.sleep(15)
-        assert (shop.missing, shop.repeats, +shop.losses) == ([], 0, {})
-
-
 @virtual
 async def test_corrupt_ledger_is_reported_and_loses_nothing(caplog):
     async with cluster(1) as net:

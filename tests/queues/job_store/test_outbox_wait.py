@@ -17,7 +17,7 @@ from tests.rigs.bursts import (
     services,
     waited_s,
 )
-from tests.rigs.durable import StoreWithoutOutbox, number_of, problems
+from tests.rigs.durable import number_of, problems
 from tests.rigs.private import policy_text, virtual
 
 pytestmark = pytest.mark.slow
@@ -55,7 +55,7 @@ async def peak_of(measure, task):
 # --- bursts ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("store", [None, MemoryStore, StoreWithoutOutbox])
+@pytest.mark.parametrize("store", [None, MemoryStore])
 @virtual
 async def test_burst_beyond_the_backlog_and_the_outbox_loses_nothing(store):
     async with services() as net:

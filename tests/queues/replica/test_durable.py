@@ -7,7 +7,7 @@ import pytest
 from plumtree_quic import MemoryStore, PlumtreeConfig, StorageConfig
 from plumtree_quic.proto.broadcast.expiry import CLOCK_SKEW_S
 from plumtree_quic.testing import cluster
-from tests.rigs.durable import Shop, StoreWithoutOutbox, kept, logged, problems, refusal
+from tests.rigs.durable import Shop, kept, logged, problems, refusal
 from tests.rigs.private import virtual
 
 pytestmark = pytest.mark.slow
@@ -166,13 +166,13 @@ async def test_keeper_is_degraded_while_messages_wait(caplog):
         assert (shop.missing, problems(web)) == ([], "")
 
 
-@pytest.mark.parametrize("store", ["short retention", "without an outbox", "none"])
+@pytest.mark.parametrize("store", ["short retention", "few messages", "none"])
 @virtual
 async def test_keeper_warns_at_a_third_of_the_retention_and_counts_what_expires(store):
     """Other traffic evicts the jobs from the store and the cache, but not from the outbox."""
     stores = {
         "short retention": MemoryStore(retention_s=90),
-        "without an outbox": StoreWithoutOutbox(retention_s=1e5, messages_max=10),
+        "few messages": MemoryStore(retention_s=1e5, messages_max=30),
         "none": None,
     }
     storage = StorageConfig(work_retention=None if store == "short retention" else 90)

@@ -9,7 +9,7 @@ from plumtree_quic import MemoryStore, SqliteStore
 from plumtree_quic.store.contract import Page
 from plumtree_quic.testing import cluster
 from plumtree_quic.typed import typed
-from tests.queues.job_store.test_keepers import PlainStore, private, stop  # noqa: F401
+from tests.queues.job_store.test_keepers import private, stop  # noqa: F401
 from tests.rigs import inside
 from tests.rigs.durable import Shop, kept, number_of, problems, refusal
 from tests.rigs.private import payloads, policy_text, quiet_config, take_all, virtual
@@ -149,11 +149,10 @@ async def test_replacements_work_within_thirty_seconds_of_a_crash():
         await starting
 
 
-@pytest.mark.parametrize("store_type", [MemoryStore, PlainStore])
 @virtual
-async def test_publisher_keeps_the_messages_of_a_former_name_that_was_not_saved(store_type):
+async def test_publisher_keeps_the_messages_of_a_former_name_that_was_not_saved():
     async with cluster(1) as net:
-        shop, store = Shop(net), store_type()
+        shop, store = Shop(net), MemoryStore()
         sibling = await shop.open("web#sibling", store=None)
         web = await shop.open("web#1", store=store)
         await shop.publish(3)
