@@ -21,15 +21,21 @@ def sweep(values, *, ci):
     return [value if value in ci else _marked(value, pytest.mark.soak) for value in values]
 
 
-def matrix(*, ci, **dimensions):
+def scaled(names, *, ci, soak):
+    """Return a `parametrize` mark with a small size for CI and a large one for the sweeps."""
+    return pytest.mark.parametrize(names, sweep([ci, soak], ci=[ci]))
+
+
+def matrix(*, ci, indirect=(), **dimensions):
     """Return a `parametrize` mark that sweeps every combination of the `dimensions`' values.
 
     `ci` lists the combinations that CI runs, which must use each value at least once.
+    `indirect` names the dimensions that are parameters of fixtures.
     """
     for (name, values), used in zip(dimensions.items(), zip(*ci, strict=True), strict=True):
         assert all(value in used for value in values), f"CI leaves out a value of {name}"
     combinations = list(itertools.product(*dimensions.values()))
-    return pytest.mark.parametrize(tuple(dimensions), sweep(combinations, ci=ci))
+    return pytest.mark.parametrize(tuple(dimensions), sweep(combinations, ci=ci), indirect=indirect)
 
 
 def group_kinds(*kinds):
