@@ -43,8 +43,7 @@ from plumtree_quic.runtime.state import NodeState
 from plumtree_quic.security.policy import Policy
 
 if TYPE_CHECKING:
-    from plumtree_quic.queues.job_store.outbox_limit import OutboxLimit
-    from plumtree_quic.queues.job_store.outbox_wait import OutboxWait
+    from plumtree_quic.pubsub.outbox import RoomLimit, RoomWait
     from plumtree_quic.runtime.tracing import Spans
 
 OnSequenced = Callable[[int, int], None]
@@ -60,31 +59,44 @@ BULK_YIELD_DELAY_S = 0.04
 
 
 @structs.define(eq=False)
-class _Turn:
-    """A call's attempt to send its next batch or large message.
+class _Broadcast:
+    """One call on its way to the publisher. See `Broadcaster.broadcast` for the arguments.
+
+    `ticket`, `deadline` and `sent_count` are set only when the call may have to wait.
 
     Attributes:
-        ticket: see `OutboxWait.must_wait`. None if the call needs no room in the outbox.
+        ticket: the next batch's place in the wait for the outbox. None if the call needs no room.
     """
 
+    payloads: Sequence[bytes]
     topic: str
-    ticket: int | None
-    deadline: float
-    sent_count: int
-    total_count: int
-    on_wait: OnWait | None
+    trace_context: bytes
+    headers: bytes
+    timeout_s: float | None = None
+    on_sequenced: OnSequenced | None = None
+    ignores_drain: bool = False
+    awaits_store: bool = True
+    on_wait: OnWait | None = None
+    provenance: Provenance | None = None
+    needs_room: bool = True
+    ticket: int | None = attrs.field(init=False)
+    deadline: float = attrs.field(init=False)
+    sent_count: int = attrs.field(init=False)
 
     @property
     def progress_text(self) -> str:
         """How far `broadcast_many` got, as a suffix for an error message."""
-        if self.total_count == 1:
+        if len(self.payloads) == 1:
             return ""
-        counts = f"{self.sent_count} of {self.total_count}"
+        counts = f"{self.sent_count} of {len(self.payloads)}"
         return f"; the first {counts} messages were sent, and no later ones"
 
     def timeout_text(self, reason: str) -> str:
-        """Return the error message for a wait that ends before this attempt has sent anything."""
+        """Return the error message for a wait that ends before the next batch was sent."""
         return reason + (self.progress_text or "; nothing was sent")
+
+
+_Send = Callable[[_Broadcast], Awaitable[Receipt]]
 
 
 @attrs.define(eq=False, repr=False)
@@ -108,8 +120,8 @@ class Broadcaster:
     _spans: "Spans | None"  # None if tracing is off
     join_buffer: JoinBuffer | None = None
     after_send: Callable[[], Awaitable[None]] | None = None
-    outbox_limit: "OutboxLimit | None" = None
-    outbox_wait: "OutboxWait | None" = None
+    outbox_limit: "RoomLimit | None" = None
+    outbox_wait: "RoomWait | None" = None
     reject_reason: str = ""
     stall: PublishStall = attrs.field(factory=PublishStall)
     yielder: Yielder = attrs.field(factory=Yielder)
@@ -118,7 +130,7 @@ class Broadcaster:
     _policy: Policy | None = None
     # The thread in which a broadcast last found the node's event loop running.
     _thread_id: int = 0
-    # See `OutboxWait.must_wait`.
+    # See `RoomWait.must_wait`.
     _tickets: Iterator[int] = attrs.field(factory=itertools.count)
     publisher: Publisher = attrs.field(init=False)
     _provenance: ProvenanceLog = attrs.field(init=False)
@@ -193,24 +205,21 @@ class Broadcaster:
         packed_headers = wire.pack_headers(headers) if headers is not None else b""
         if packed_headers and source is None:
             packed_headers = without_retry_group(packed_headers)
-        send = self._send if self._spans is None else self._send_traced
-        if ignores_drain or not awaits_store:
-            send = partial(send, ignores_drain=ignores_drain, awaits_store=awaits_store)
-        if on_wait is not None:
-            send = partial(send, on_wait=on_wait)
+        # Keyword arguments would double the cost of this object.
+        call = _Broadcast(payloads, topic, packed_trace, packed_headers, timeout_s, on_sequenced)
+        call.ignores_drain = ignores_drain
+        call.awaits_store = awaits_store
+        call.on_wait = on_wait
+        send: _Send = self._send if self._spans is None else self._send_traced
         if self.outbox_limit is not None:
             self._check_sendable(self._state.driver_for_broadcast(ignores_drain), payloads, topic)
             send = partial(_send_admitted, self.outbox_limit, send)
-        provenance = None
         if source is not None:
             self._state.driver()  # raises if the node is not running
-            provenance = self._provenance.of_message(source, topic)
+            call.provenance = self._provenance.of_message(source, topic)
         elif packed_headers and SOURCE_TOPIC_HEADER.encode() in packed_headers:
-            arguments = (payloads, topic, packed_trace, packed_headers, timeout_s, on_sequenced)
-            return self._send_dead_letter(partial(send, *arguments), topic, packed_headers)
-        return send(
-            payloads, topic, packed_trace, packed_headers, timeout_s, on_sequenced, provenance
-        )
+            return self._send_dead_letter(send, call)
+        return send(call)
 
     async def retry(
         self, job: Message, headers: Mapping[str, str], replicas: tuple[str, ...]
@@ -219,20 +228,23 @@ class Broadcaster:
 
         A private job is for its original audience, and for the `replicas` that may read it now.
         """
-        provenance = self._provenance.of_retry(job, replicas)
-        trace = wire.pack_trace(job.trace) if job.trace else b""
-        packed_headers = wire.pack_headers(headers)
-        arguments = ((job.payload,), job.topic, trace, packed_headers, None, None, provenance)
-        receipt = await self._send(*arguments, needs_room=False)
+        call = _Broadcast(
+            provenance=self._provenance.of_retry(job, replicas),
+            payloads=(job.payload,),
+            topic=job.topic,
+            trace_context=wire.pack_trace(job.trace) if job.trace else b"",
+            headers=wire.pack_headers(headers),
+            needs_room=False,
+        )
+        receipt = await self._send(call)
         self.publisher.flush()  # `_send` does not wait for a store that is not durable
         return receipt
 
-    async def _send_dead_letter(
-        self, send: Callable[[Provenance | None], Awaitable[Receipt]], topic: str, headers: bytes
-    ) -> Receipt:
+    async def _send_dead_letter(self, send: _Send, call: _Broadcast) -> Receipt:
         self._state.driver()  # raises if the node is not running
-        unpacked = wire.read_headers(headers)
-        return await send(await self._provenance.of_headers(self._state.store, unpacked, topic))
+        headers = wire.read_headers(call.headers)
+        call.provenance = await self._provenance.of_headers(self._state.store, headers, call.topic)
+        return await send(call)
 
     def prepare_replay(self, letter: Message, topics: Topics) -> tuple[str, dict[str, str]]:
         """Return a dead letter's original topic and headers, or raise as `Node.replay` does."""
@@ -252,67 +264,37 @@ class Broadcaster:
         self._check_sendable(driver, (letter.payload,), topic)
         return topic, headers
 
-    async def _send_traced(
-        self,
-        payloads: Sequence[bytes],
-        topic: str,
-        trace_context: bytes,
-        headers: bytes,
-        timeout_s: float | None,
-        on_sequenced: OnSequenced | None,
-        provenance: Provenance | None,
-        *,
-        ignores_drain: bool = False,
-        awaits_store: bool = True,
-        on_wait: OnWait | None = None,
-    ) -> Receipt:
+    async def _send_traced(self, call: _Broadcast) -> Receipt:
         assert self._spans is not None
-        send = partial(
-            self._send, ignores_drain=ignores_drain, awaits_store=awaits_store, on_wait=on_wait
-        )
-        trace_context = trace_context or self._spans.current()
-        if not (trace_context and trace_context[-1] & wire.TRACE_SAMPLED):
-            return await send(
-                payloads, topic, trace_context, headers, timeout_s, on_sequenced, provenance
-            )
-        with self._spans.publish(trace_context, topic, payloads) as span:
-            trace_context = span.context
-            receipt = await send(
-                payloads, topic, trace_context, headers, timeout_s, on_sequenced, provenance
-            )
+        context = call.trace_context = call.trace_context or self._spans.current()
+        if not (context and context[-1] & wire.TRACE_SAMPLED):
+            return await self._send(call)
+        with self._spans.publish(context, call.topic, call.payloads) as span:
+            call.trace_context = span.context
+            receipt = await self._send(call)
             span.set_message_id(receipt.id)
             return receipt
 
-    async def _send(
-        self,
-        payloads: Sequence[bytes],
-        topic: str,
-        trace_context: bytes,
-        headers: bytes,
-        timeout_s: float | None,
-        on_sequenced: OnSequenced | None,
-        provenance: Provenance | None,
-        *,
-        ignores_drain: bool = False,
-        awaits_store: bool = True,
-        on_wait: OnWait | None = None,
-        needs_room: bool = True,
-    ) -> Receipt:
-        driver = self._state.driver_for_broadcast(ignores_drain)
+    async def _send(self, call: _Broadcast) -> Receipt:
+        payloads = call.payloads
+        topic = call.topic
+        driver = self._state.driver_for_broadcast(call.ignores_drain)
         self._thread_id = get_ident()
         self._check_sendable(driver, payloads, topic)
-        deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
+        deadline = math.inf if call.timeout_s is None else time.monotonic() + call.timeout_s
         if (join_buffer := self.join_buffer) is not None:
             is_durable = self._state.store is not None and self._state.store.durable
             receipt = (
                 None
                 if is_durable
-                else join_buffer.add(payloads, topic, trace_context, headers, provenance)
+                else join_buffer.add(
+                    payloads, topic, call.trace_context, call.headers, call.provenance
+                )
             )
             if receipt is not None:
                 last_seq = receipt.id.seq + len(payloads) - 1
-                if on_sequenced is not None:
-                    on_sequenced(receipt.id.seq, last_seq)
+                if call.on_sequenced is not None:
+                    call.on_sequenced(receipt.id.seq, last_seq)
                 if join_buffer.exceeds_window:
                     await self._wait_until_flushed(join_buffer, last_seq, deadline)
                 return receipt
@@ -320,7 +302,7 @@ class Broadcaster:
             await self._wait_with_deadline(join_buffer.closed.wait(), deadline, error_text, "seeds")
             error_text = "the send buffer stayed full; nothing was sent"
             await self._wait_with_deadline(join_buffer.done.wait(), deadline, error_text)
-            self._state.driver_for_broadcast(ignores_drain)  # the node may have stopped meanwhile
+            self._state.driver_for_broadcast(call.ignores_drain)  # it may have stopped meanwhile
         index = 0
         first_seq = 0
         last_seq = 0
@@ -333,40 +315,33 @@ class Broadcaster:
                 or ((wait := self.outbox_wait) is not None and wait.is_active)
                 or not self.publisher.is_writable
             ):
-                ticket = next(self._tickets) if needs_room else None
-                turn = _Turn(topic, ticket, deadline, index, len(payloads), on_wait)
-                await self._wait_for_topic(turn, ignores_drain)
+                call.ticket = next(self._tickets) if call.needs_room else None
+                call.deadline = deadline
+                call.sent_count = index
+                await self._wait_for_topic(call)
                 if not (self.publisher.is_writable or _needs_chunks(driver, size, topic)):
-                    await self._wait_until_writable(turn)
-                    self._state.driver_for_broadcast(ignores_drain)
+                    await self._wait_until_writable(call)
+                    self._state.driver_for_broadcast(call.ignores_drain)
                 if _needs_chunks(driver, size, topic):  # the topic can become private in a wait
-                    large_first_seq, last_seq = await self._send_large(
-                        payloads[index],
-                        turn,
-                        trace_context=trace_context,
-                        headers=headers,
-                        on_sequenced=on_sequenced,
-                        provenance=provenance,
-                        ignores_drain=ignores_drain,
-                    )
+                    large_first_seq, last_seq = await self._send_large(call)
                     first_seq = first_seq or large_first_seq
                     index += 1
                     continue
             batch = payloads[index : index + wire.MAX_BUNDLE_MESSAGES]
             last_seq, count, is_bundle_full = self.publisher.accept(
-                topic, batch, trace_context, headers, provenance
+                topic, batch, call.trace_context, call.headers, call.provenance
             )
             first_seq = first_seq or last_seq - count + 1
             last_small_seq = last_seq
-            if on_sequenced is not None:
-                on_sequenced(last_seq - count + 1, last_seq)
+            if call.on_sequenced is not None:
+                call.on_sequenced(last_seq - count + 1, last_seq)
             index += count
             if is_bundle_full:
                 await asyncio.sleep(0)
                 if index < len(payloads):
-                    self._state.driver_for_broadcast(ignores_drain)
+                    self._state.driver_for_broadcast(call.ignores_drain)
         store = self._state.store
-        if last_small_seq and awaits_store and store is not None and store.durable:
+        if last_small_seq and call.awaits_store and store is not None and store.durable:
             error_text = f"message {last_seq} is being sent but is not yet stored"
             if first_seq != last_seq:
                 error_text = (
@@ -378,42 +353,44 @@ class Broadcaster:
         self.stall.since = math.inf  # publishing is not stalled
         if self.after_send is not None:
             await self.after_send()
-        return make_receipt(self._state, topic, self.publisher.epoch, first_seq, last_seq, headers)
+        return make_receipt(
+            self._state, topic, self.publisher.epoch, first_seq, last_seq, call.headers
+        )
 
-    async def _wait_for_topic(self, turn: _Turn, ignores_drain: bool) -> None:
+    async def _wait_for_topic(self, call: _Broadcast) -> None:
         """Wait for this node's slow subscribers, and then for room in the outbox."""
-        if self._backpressure.must_wait(turn.topic):
-            room = self._backpressure.wait_for_room(turn.topic)
+        if self._backpressure.must_wait(call.topic):
+            room = self._backpressure.wait_for_room(call.topic)
             reason = "a subscriber of this node stayed too far behind"
-            await self._wait_for_consumers(room, turn, reason, "subscribers")
-            self._state.driver_for_broadcast(ignores_drain)
-        if await self._wait_for_outbox(turn):
-            self._state.driver_for_broadcast(ignores_drain)
+            await self._wait_for_consumers(room, call, reason, "subscribers")
+            self._state.driver_for_broadcast(call.ignores_drain)
+        if await self._wait_for_outbox(call):
+            self._state.driver_for_broadcast(call.ignores_drain)
 
-    async def _wait_until_writable(self, turn: _Turn) -> None:
-        error_text = turn.timeout_text("the send buffer stayed full")
+    async def _wait_until_writable(self, call: _Broadcast) -> None:
+        error_text = call.timeout_text("the send buffer stayed full")
         while not self.publisher.is_writable:
             writable = self.publisher.wait_writable()
-            await self._wait_with_deadline(writable, turn.deadline, error_text)
-            if not await self._wait_for_outbox(turn):  # earlier calls may have filled it meanwhile
+            await self._wait_with_deadline(writable, call.deadline, error_text)
+            if not await self._wait_for_outbox(call):  # earlier calls may have filled it meanwhile
                 return
 
-    async def _wait_for_outbox(self, turn: _Turn) -> bool:
+    async def _wait_for_outbox(self, call: _Broadcast) -> bool:
         """Wait for room in the outbox, and return whether that was necessary."""
         wait = self.outbox_wait
-        if wait is None or turn.ticket is None or not wait.must_wait(turn.topic, turn.ticket):
+        if wait is None or call.ticket is None or not wait.must_wait(call.topic, call.ticket):
             return False
-        room = wait.wait_for_room(turn.topic, turn.ticket)
-        await self._wait_for_consumers(room, turn, wait.describe(turn.topic), "groups")
+        room = wait.wait_for_room(call.topic, call.ticket)
+        await self._wait_for_consumers(room, call, wait.describe(call.topic), "groups")
         return True
 
     async def _wait_for_consumers(
-        self, room: Awaitable[None], turn: _Turn, reason: str, cause: Bottleneck
+        self, room: Awaitable[None], call: _Broadcast, reason: str, cause: Bottleneck
     ) -> None:
         """Await `room`. Unlike the other waits, this one holds up only its own topic."""
-        if turn.on_wait is not None:
-            turn.on_wait(reason)
-        await self._wait_with_deadline(room, turn.deadline, turn.timeout_text(reason), cause)
+        if call.on_wait is not None:
+            call.on_wait(reason)
+        await self._wait_with_deadline(room, call.deadline, call.timeout_text(reason), cause)
 
     async def _wait_until_flushed(self, buffer: JoinBuffer, last_seq: int, deadline: float) -> None:
         """Apply backpressure to a buffered call, or its caller could leave with a backlog unsent.
@@ -428,35 +405,26 @@ class Broadcaster:
                     self._raise_closed("the node was shut down before the broadcast was fully sent")
         self.stall.since = math.inf
 
-    async def _send_large(
-        self,
-        payload: bytes,
-        turn: _Turn,
-        *,
-        trace_context: bytes,
-        headers: bytes,
-        on_sequenced: OnSequenced | None,
-        provenance: Provenance | None,
-        ignores_drain: bool,
-    ) -> tuple[int, int]:
-        """Send a chunked message, and return its first and last sequence numbers."""
-        self._state.driver_for_broadcast(ignores_drain)
-        deadline = turn.deadline
-        progress_text = turn.progress_text
+    async def _send_large(self, call: _Broadcast) -> tuple[int, int]:
+        """Send the next message in chunks, and return its first and last sequence numbers."""
+        payload = call.payloads[call.sent_count]
+        self._state.driver_for_broadcast(call.ignores_drain)
+        deadline = call.deadline
+        progress_text = call.progress_text
         error_text = (
             f"another large message is still being sent; this one was not sent{progress_text}"
         )
         await self._wait_with_deadline(self.publisher.wait_for_large_slot(), deadline, error_text)
-        while await self._wait_for_outbox(turn):  # earlier calls may have filled it meanwhile
+        while await self._wait_for_outbox(call):  # earlier calls may have filled it meanwhile
             slot = self.publisher.wait_for_large_slot()
             await self._wait_with_deadline(slot, deadline, error_text)
-        self._state.driver_for_broadcast(ignores_drain)
+        self._state.driver_for_broadcast(call.ignores_drain)
         self._state.measures.message_size.observe(len(payload))
         first_seq, last_seq, all_queued = self.publisher.accept_large(
-            turn.topic, payload, trace_context, headers, provenance
+            call.topic, payload, call.trace_context, call.headers, call.provenance
         )
-        if on_sequenced is not None:
-            on_sequenced(first_seq, last_seq)
+        if call.on_sequenced is not None:
+            call.on_sequenced(first_seq, last_seq)
         error_text = f"message {first_seq} is still being sent{progress_text}"
         # The message already has sequence numbers, so it is sent even if this call is canceled.
         if not await self._wait_with_deadline(asyncio.shield(all_queued), deadline, error_text):
@@ -518,19 +486,10 @@ class Broadcaster:
         raise NodeClosed(text)
 
 
-async def _send_admitted(
-    limit: "OutboxLimit",
-    send: Callable[..., Awaitable[Receipt]],
-    payloads: Sequence[bytes],
-    topic: str,
-    trace_context: bytes,
-    headers: bytes,
-    timeout_s: float | None,
-    on_sequenced: OnSequenced | None,
-    provenance: Provenance | None,
-) -> Receipt:
-    with limit.reserve(topic, payloads, headers, on_sequenced) as on_queued:
-        return await send(payloads, topic, trace_context, headers, timeout_s, on_queued, provenance)
+async def _send_admitted(limit: "RoomLimit", send: _Send, call: _Broadcast) -> Receipt:
+    with limit.reserve(call.topic, call.payloads, call.headers, call.on_sequenced) as on_queued:
+        call.on_sequenced = on_queued
+        return await send(call)
 
 
 def _needs_chunks(driver: Driver, size: int, topic: str) -> bool:

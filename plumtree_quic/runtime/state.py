@@ -23,8 +23,9 @@ from plumtree_quic.observe.measures import Measures
 if TYPE_CHECKING:
     from plumtree_quic.driver.driver import Driver
     from plumtree_quic.messages.groups import Process
+    from plumtree_quic.messages.signed import Range
+    from plumtree_quic.observe.confirmations import ConfirmationMonitor
     from plumtree_quic.observe.scrapes import Scrapes
-    from plumtree_quic.queues.publisher.confirmations import Confirmations
     from plumtree_quic.runtime.instance import InstanceSlot
     from plumtree_quic.runtime.supervisor import SupervisedTask
     from plumtree_quic.store.contract import MessageStore
@@ -59,6 +60,23 @@ class AcceptanceWaiter(Protocol):
         deadline: float,
     ) -> str:
         """Return "" once group `name` has accepted the messages, or why it has not."""
+
+
+class ConfirmationWaiter(Protocol):
+    """What a `Receipt` needs to ask the keepers. See queues/publisher/confirmations.py."""
+
+    monitor: "ConfirmationMonitor"
+
+    async def wait(
+        self,
+        keepers: str,
+        group: str,
+        topic: str,
+        messages: "Callable[[], tuple[int, Range]]",
+        copies: int,
+        deadline: float,
+    ) -> None:
+        """Return once `copies` keepers have confirmed the messages. Raises NotCovered."""
 
 
 # No slots, because a forked child replaces this object's class (see concurrency/fork.py).
@@ -98,7 +116,7 @@ class NodeState:
     phase: Phase = "new"
     started_driver: "Driver | None" = None
     acceptance: Callable[[], AcceptanceWaiter] | None = None
-    confirmations: "Callable[[], Confirmations] | None" = None
+    confirmations: Callable[[], ConfirmationWaiter] | None = None
     loop: asyncio.AbstractEventLoop | None = None
     conflict: IdentityConflict | None = None
     unsent_error: JoinError | None = None
