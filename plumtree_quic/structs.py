@@ -8,6 +8,7 @@ Use attrs directly for public classes, for options other than those below, and f
 `eq=False, repr=False`, which have nothing to gain.
 """
 
+from collections.abc import Callable
 from functools import cache, partial
 from operator import attrgetter
 from reprlib import recursive_repr
@@ -20,12 +21,14 @@ __all__ = ["as_dict", "define", "frozen"]
 
 def as_dict(instance: attrs.AttrsInstance) -> dict[str, Any]:
     """A faster, shallow `attrs.asdict`, for the counters that every node reads once a second."""
-    return {name: getattr(instance, name) for name in _field_names(type(instance))}
+    names, read = _field_reader(type(instance))
+    return dict(zip(names, read(instance), strict=False))
 
 
 @cache
-def _field_names(cls: type) -> tuple[str, ...]:
-    return tuple(attrs.fields_dict(cls))
+def _field_reader(cls: type) -> tuple[tuple[str, ...], Callable[[object], tuple[Any, ...]]]:
+    names = tuple(attrs.fields_dict(cls))
+    return names, attrgetter(*names, "__class__")  # for one name, it would return no tuple
 
 
 @recursive_repr()

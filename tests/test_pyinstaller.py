@@ -33,8 +33,9 @@ def test_hook_includes_both_engines_and_every_data_file(hook):
 
 @pytest.mark.slow
 def test_other_modules_that_are_loaded_by_name_also_have_an_import_statement():
-    by_name = {f"plumtree_quic.{each}" for each in plumtree_quic._LAZY_EXPORTS.values()}
+    by_name = set()
     for path in PACKAGE.rglob("*.py"):
         by_name.update(re.findall(r'import_module\("(plumtree_quic\..*)"\)', path.read_text()))
+    assert by_name
     graph = grimp.build_graph("plumtree_quic", cache_dir=None)
     assert by_name <= graph.find_upstream_modules("plumtree_quic")

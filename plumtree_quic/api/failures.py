@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.errors import escape
 from plumtree_quic.ids import NodeId
 from plumtree_quic.rates import Throttle
@@ -36,7 +37,9 @@ class Failures:
 
     def stats(self) -> dict[str, int]:
         """Return the counters."""
-        return attrs.asdict(self, filter=lambda field, _: not field.name.startswith("_"))
+        counters = structs.as_dict(self)
+        del counters["_throttle"]
+        return counters
 
     def losses(self) -> Counter[str]:
         """Return the counters in LOSS_REASONS."""

@@ -26,7 +26,7 @@ Copies converge
 A copy is loaded before it is used
   Until then, reads raise `MapNotReady`                     copy.py                values
   A new copy first asks the writers for their entries       protocol/planner.py    is_ready
-  At startup, application code waits for it, up to a limit  registry.py            hold_work
+  At startup, application code waits for it, up to a limit  registry.py            _hold_work
 With a state directory, a write survives a restart
   It is on disk before it is broadcast                      copy.py                write
   Only a loaded copy is saved                               registry.py            _unsaved_files

@@ -108,8 +108,21 @@ class AccessMonitor:
             if topics:
                 self._lost.setdefault(subscription, set()).update(topics)
 
-    def update(self, now: float) -> None:
+    @property
+    def is_active(self) -> bool:
+        """Whether `update` may have anything to do."""
+        return bool(
+            self._driver.policy.private_topics
+            or self._publishers
+            or self._denied_reads
+            or self._lost
+            or self.problems
+            or any(self._key_client.failing(time.monotonic()))
+        )
+
+    def update(self) -> None:
         """Refresh `problems`. Call once a second."""
+        now = time.monotonic()
         unreadable = self._unreadable_patterns()
         # Restarting a subscriber, the advice for a lost topic, cannot fix an unreadable pattern.
         lost = {

@@ -3,7 +3,7 @@
 import logging
 import time
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from pathlib import Path
 from weakref import WeakSet
 
@@ -33,6 +33,7 @@ from plumtree_quic.proto.effects import (
     PruneSent,
 )
 from plumtree_quic.runtime.callbacks import Callbacks
+from plumtree_quic.runtime.feature import Feature, Tick
 from plumtree_quic.security.audit import OPERATOR_EVENTS, AuditLog
 
 logger = logging.getLogger("plumtree_quic")
@@ -110,7 +111,7 @@ class EventIterator(AsyncIterator[ClusterEvent]):
             self._waiters.wake()
 
 
-class Events:
+class Events(Feature):
     """A node's event dispatcher. Raises ConfigError if `security_log` cannot be written."""
 
     def __init__(self, callbacks: Callbacks, security_log: Path | None) -> None:
@@ -188,9 +189,10 @@ class Events:
         """Emit a security event, rate-limited per source and kind."""
         self._audit.record(kind, fields, time.monotonic())
 
-    def flush_security(self) -> None:
-        """Report the security events that were suppressed. Call once a second."""
-        self._audit.flush(time.monotonic())
+    def due_ticks(self) -> Iterator[Tick]:
+        """Report the security events that were suppressed, or could not be written."""
+        if self._audit.needs_flush:
+            yield lambda: self._audit.flush(time.monotonic())
 
     def _on_security_record(self, kind: str, fields: dict[str, object]) -> None:
         # Repeat the fields in the message, because plain-text logs show nothing else.

@@ -5,18 +5,26 @@ leave that time out. The `timeout` of `Node.join` is the caller's deadline, and 
 """
 
 import asyncio
+import contextlib
 import logging
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import partial
 from math import inf
+from typing import override
 
 import attrs
 
+from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.driver.seeds import JoinProgress, Seeds
-from plumtree_quic.errors import JoinError, PlumtreeError
-from plumtree_quic.ids import NodeId
+from plumtree_quic.errors import IdentityConflict, JoinError, NodeClosed, PlumtreeError
 from plumtree_quic.node.status import NodeStatus
+from plumtree_quic.pubsub.broadcaster import Broadcaster
+from plumtree_quic.pubsub.join_buffer import JoinBuffer
+from plumtree_quic.runtime.feature import Feature, Startup, Tick
 from plumtree_quic.runtime.state import MEMBER_LIST_TIMEOUT_S, NodeState
+from plumtree_quic.runtime.state_dir import KnownPeer
+from plumtree_quic.runtime.supervisor import SupervisedTask
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -44,18 +52,22 @@ MAX_LOGGED_SEEDS = 10
 
 
 @attrs.define(eq=False, repr=False)
-class Joiner:
+class Joiner(Feature):
     """Joins a running node to its cluster.
 
     Args:
         seeds: the configured seeds, as "host:port".
+        known_peers: the members that this node knew before it restarted, which it dials too.
         is_automatic: True to join through the seeds on startup, False to wait for a `join` call.
     """
 
     _state: NodeState
+    _config: PlumtreeConfig
     _status: NodeStatus
+    _broadcaster: Broadcaster
     _seed_dialer: Seeds
     _seeds: Sequence[str]
+    _known_peers: Sequence[KnownPeer]
     is_automatic: bool
     _ticked_at: float = attrs.field(factory=lambda: time.monotonic())  # noqa: PLW0108 - tests patch it
     # The time since the start, without the ticks during which the event loop was blocked.
@@ -141,18 +153,45 @@ class Joiner:
         self._state.driver()  # raises if the node is not running
         return self._seed_dialer.dial(seeds, configured=self._seeds)
 
-    def dial_remembered(self, peers: Sequence[tuple[NodeId, Sequence[str]]]) -> None:
-        """Also dial the members that this node knew before it restarted."""
-        self._seed_dialer.dial_remembered(peers)
+    def is_cut_off(self) -> bool:
+        """See `Startup.is_cut_off`."""
+        progress = self.progress()
+        return progress.never_connected and not progress.own_seeds
 
-    def start(self) -> bool:
-        """Start the automatic join, if any. On True, the caller must await `wait_for_seeds`."""
-        if not self.is_automatic or not self._dial(self._seeds):
-            return False
-        self._status.has_join_started = True
-        return True
+    def expects_peers(self) -> bool:
+        """See `Startup.expects_peers`."""
+        return (self.is_automatic and bool(self._seeds)) or self.progress().seeks_former_peers
 
-    async def wait_for_seeds(self, on_slow: Callable[[], None]) -> None:
+    @override
+    def start(self, startup: Startup) -> None:
+        """Dial the known peers, keep their file up to date, and start the automatic join."""
+        state = self._state
+        if (state_dir := state.slot.state_dir) is not None:
+            self._seed_dialer.dial_remembered(self._known_peers)
+            save_peers = partial(
+                state_dir.save_peers_periodically,
+                members=self._status.members,
+                local_id=state.node_id,
+                closed=state.links_closed,
+                dial=self._seed_dialer.dial_remembered,
+            )
+            state.peers_writer = SupervisedTask("known peers", save_peers)
+        if self.is_automatic and self._dial(self._seeds):
+            self._status.has_join_started = True
+            buffer = JoinBuffer(state, self._broadcaster.publisher, self._config)
+            self._broadcaster.join_buffer = buffer
+            state.tasks.append(SupervisedTask("join", partial(self._join_and_flush, buffer)))
+
+    async def _join_and_flush(self, buffer: JoinBuffer) -> None:
+        try:
+            with contextlib.suppress(NodeClosed, IdentityConflict):
+                await self._wait_for_seeds(on_slow=buffer.seed_wait_over.set)
+                await buffer.flush()
+        finally:
+            self._broadcaster.join_buffer = None
+            buffer.finish()
+
+    async def _wait_for_seeds(self, on_slow: Callable[[], None]) -> None:
         """Wait until a seed responds, or all have been unresponsive for SEED_TIMEOUT_S.
 
         The timeout starts once all seed names are resolved. Dialing continues afterward. `on_slow`
@@ -187,8 +226,12 @@ class Joiner:
                 return
             waited_s += await self._poll()
 
-    def tick(self) -> None:
-        """Log unresponsive seeds after UNRESPONSIVE_SEEDS_WARNING_S. Called once a second."""
+    def due_ticks(self) -> Iterator[Tick]:
+        """Log unresponsive seeds after UNRESPONSIVE_SEEDS_WARNING_S."""
+        if not self._has_logged_seeds:
+            yield self._check_seeds
+
+    def _check_seeds(self) -> None:
         self._count_time()
         if self._unblocked_s >= UNRESPONSIVE_SEEDS_WARNING_S:
             self._log_silent_seeds()

@@ -3,7 +3,7 @@
 import datetime
 import logging
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 
 import attrs
 
@@ -48,6 +48,7 @@ from plumtree_quic.proto.effects import (
 )
 from plumtree_quic.pubsub.delivery import Delivery
 from plumtree_quic.runtime.expiry import ca_expiries, crl_expiries
+from plumtree_quic.runtime.feature import Feature, Tick
 from plumtree_quic.runtime.reload import Reloader
 from plumtree_quic.security.cert_cache import SignatureVerdict
 from plumtree_quic.security.pki.credentials import QuicConfig
@@ -73,15 +74,16 @@ def _start_time(epoch: int, now: float) -> float:
 
 
 @attrs.define(eq=False, repr=False)
-class NodeStatus:
+class NodeStatus(Feature):
     """Collects the status of a running node from its components.
 
     Args:
         driver: the node's driver, already started.
         store: the open store, or None.
-        health_issues: returns the current problems with handlers, subscribers and background tasks.
+        find_issues: returns the current problems with handlers, subscribers and background tasks.
         subscriber_stats: returns the counters of subscribers and groups.
         confirms_jobs: returns whether the node declares a group with `publishers`.
+        on_losses: is told of the losses that a tick has reported.
 
     Attributes:
         has_join_started: whether a join has started. It stays set afterward.
@@ -97,9 +99,10 @@ class NodeStatus:
     _reloader: Reloader
     _store: MessageStore | None
     _stall: PublishStall
-    _health_issues: Callable[[float], tuple[HealthIssue, ...]]
+    _find_issues: Callable[[float], tuple[HealthIssue, ...]]
     _subscriber_stats: Callable[[], dict[str, int]]
     _confirms_jobs: Callable[[], bool]
+    _on_losses: Callable[[list[Loss]], None]
     alarms: Alarms
     has_join_started: bool = False
     has_join_finished: bool = False
@@ -184,8 +187,23 @@ class NodeStatus:
         if kind == "key.refused" and fields["reason"] == NO_ML_KEM:
             self.access.on_rejected("grant", str(fields["topic"]), NodeId(str(fields["peer"])))
 
+    def due_ticks(self) -> Iterator[Tick]:
+        """Report losses, and sample what `health` and `readiness` track."""
+        yield self._check_losses
+        if self._partitions.is_active:
+            yield self._log_partition_changes
+        yield self.sample
+        if self.access.is_active:
+            yield self.access.update
+        if self._stall.is_held_by_peers or self._slow.is_active or self._late.is_active:
+            yield self._sample_slow_members
+        if self._delivery.backpressure.is_active:
+            yield self._delivery.backpressure.sample
+        if self._rejected_signers:
+            yield self._expire_rejected_signers
+
     def sample(self) -> None:
-        """Sample the counters that `health` and `readiness` track. Call once a second."""
+        """Sample the counters and the links."""
         now = time.monotonic()
         counters = self._driver_status.health_counters()
         self._update_catch_up(counters, now)
@@ -193,15 +211,20 @@ class NodeStatus:
         self._replacements.on_heard(self._driver_status.heard_at())
         self._replacements.prune(self._state_of, now)
         self._isolation.update(self._driver_status.live_link_count(), now)
-        self.access.update(now)
+
+    def _sample_slow_members(self) -> None:
         is_held = self._stall.is_held_by_peers
         self._slow.sample(self._driver_status.only_member_behind() if is_held else None)
         late_members = self._driver.backlog_gate.late_members() if is_held else []
         self._late_members = self._late.sample(late_members)
-        self._delivery.backpressure.sample()
-        if self._rejected_signers:
-            trees = self._driver_status.trees()
-            self._rejected_signers.expire({origin: tree.received_at for origin, tree in trees}, now)
+
+    def _expire_rejected_signers(self) -> None:
+        received_at = {origin: tree.received_at for origin, tree in self._driver_status.trees()}
+        self._rejected_signers.expire(received_at, time.monotonic())
+
+    def _check_losses(self) -> None:
+        if losses := self.report_losses():
+            self._on_losses(losses)
 
     def _update_catch_up(self, counters: dict[str, int], now: float) -> None:
         if counters["links_up"] != self._links_up:
@@ -226,7 +249,7 @@ class NodeStatus:
             self._events.emit_loss(loss)
         return losses
 
-    def log_partition_changes(self) -> None:
+    def _log_partition_changes(self) -> None:
         """Log the start and end of a likely partition, in which half of the cluster has failed."""
         now = time.monotonic()
         self._partitions.prune(self._is_removed, now)
@@ -425,7 +448,7 @@ class NodeStatus:
             confirms_jobs=self._confirms_jobs(),
             false_claims=deltas["disbelieved"],
             files_error=self._reloader.disk_error,
-            callback_issues=self._health_issues(now),
+            callback_issues=self._find_issues(now),
             access_problems=self.access.problems,
             not_before=cert.not_valid_before_utc,
             not_after=cert.not_valid_after_utc,

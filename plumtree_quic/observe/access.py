@@ -74,6 +74,9 @@ class RecurringProblems:
     max_gap_s: float
     _streaks: dict[tuple[str, str], _Streak] = attrs.field(factory=dict)
 
+    def __len__(self) -> int:
+        return len(self._streaks)
+
     def add(self, problem: AccessProblem, now: float, *, is_certain: bool = False) -> None:
         """Record an occurrence. If `is_certain`, it is reported without having to recur."""
         # A publisher can use a new topic for each message, and a new instance name for each run.

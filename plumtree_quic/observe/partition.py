@@ -69,6 +69,11 @@ class PartitionDetector:
         """The number of lost members."""
         return len(self._lost)
 
+    @property
+    def is_active(self) -> bool:
+        """Whether `prune` or `poll_transition` may have anything to do."""
+        return bool(self._failed or self._lost or self._is_reported)
+
     def on_failed(self, node_id: NodeId, alive_count: int, now: float) -> None:
         """Record a failure. `alive_count` counts the remaining members, including this node."""
         self._failed[node_id] = now

@@ -155,6 +155,11 @@ class SubscriberBackpressure:
         self._delaying.add(reader.label)
         backlog.on_delay(now)
 
+    @property
+    def is_active(self) -> bool:
+        """Whether `sample` may have anything to do."""
+        return bool(self.backlogs or self._delaying or self._persistent.is_active)
+
     def sample(self) -> None:
         """Update `slow_readers`. Call this once a second."""
         self._update(time.monotonic())

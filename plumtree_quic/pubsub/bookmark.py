@@ -3,8 +3,8 @@
 A node keeps storing messages while it shuts down, and peers never resend them. The bookmark lets
 subscribers without ack="manual" receive those messages after the restart.
 
-It is stored as a reader, which every store supports. Unlike a durable subscription, it does not
-count toward the limit on names, and keeps no message beyond the store's limits.
+It is stored as a reader. Unlike a durable subscription, it does not count toward the limit on
+names, and keeps no message beyond the store's limits.
 """
 
 import logging
@@ -16,7 +16,6 @@ from plumtree_quic.ids import MemberKey
 from plumtree_quic.messages.absences import SavedBacklogs
 from plumtree_quic.store.contract import BOOKMARK_NAME, MessageStore
 from plumtree_quic.store.interest import Interest
-from plumtree_quic.store.overdue import with_overdue
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -40,10 +39,9 @@ def set_bookmark(
             extra={"event": "store.error"},
         )
         return
-    if (overdue := with_overdue(store)) is not None:
-        patterns = tuple(pattern for each in readers for pattern in each.patterns)
-        own = tuple(pattern for each in readers if each.own for pattern in each.patterns)
-        overdue.set_interest(BOOKMARK_NAME, Interest(patterns, own, local))
+    patterns = tuple(pattern for each in readers for pattern in each.patterns)
+    own = tuple(pattern for each in readers if each.own for pattern in each.patterns)
+    store.set_interest(BOOKMARK_NAME, Interest(patterns, own, local))
 
 
 def pop_bookmark(
@@ -59,8 +57,7 @@ def pop_bookmark(
         reader = store.reader(BOOKMARK_NAME)
     except StoreError:
         return None, None
-    overdue = with_overdue(store)
-    floor = overdue.expired_below if overdue and BOOKMARK_NAME in overdue.interests else 0
+    floor = store.expired_below if BOOKMARK_NAME in store.interests else 0
     store.forget_reader(BOOKMARK_NAME)
     if reader.is_new:
         return None, None

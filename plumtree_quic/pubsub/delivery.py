@@ -62,15 +62,16 @@ from plumtree_quic.pubsub.subscription import (
 )
 from plumtree_quic.pubsub.unacked import save_topics
 from plumtree_quic.runtime.callbacks import Callbacks
+from plumtree_quic.runtime.feature import Feature, Tick
 from plumtree_quic.runtime.state import NodeState
 from plumtree_quic.store.contract import MessageStore, Recovered, StoredBundle, StreamKey
-from plumtree_quic.store.names import subscription_key
+from plumtree_quic.store.names import reader_key
 
 TopicListener = Callable[[Mapping[str, int], bool], None]
 """Called with a bundle's message counts by topic, and whether this node published the bundle."""
 
 
-class Delivery:
+class Delivery(Feature):
     """Delivers the messages of one running node, and is the `MessageSource` of each `CatchUp`.
 
     Attributes:
@@ -553,7 +554,7 @@ class Delivery:
         check_may_read(self._driver.policy, self._local_id, options.topic)
         durable_key = ""
         if self._store is not None and options.name:
-            durable_key = subscription_key(self._store, options.name, options.uid)
+            durable_key = reader_key(options.name, options.uid)
         if durable_key and self.subscriptions.is_durable_open(durable_key):
             raise LocalProtocolError(
                 f"a subscription named {options.name!r} is already open; close it or use another "
@@ -649,7 +650,7 @@ class Delivery:
         """Delete a durable subscription's state from the store. See `Node.forget_reader`."""
         if self._store is None:
             raise ConfigError("this node has no store, so it has no durable subscriptions")
-        durable_key = subscription_key(self._store, name, uid)
+        durable_key = reader_key(name, uid)
         if self.subscriptions.is_durable_open(durable_key):
             raise LocalProtocolError(f"a subscription named {name!r} is open; close it first")
         self._store.forget_reader(durable_key)
@@ -666,13 +667,28 @@ class Delivery:
         """Whether the node has closed."""
         return self._state.phase == "closed"
 
-    def retry_store_reads(self) -> None:
+    def due_ticks(self) -> Iterator[Tick]:
+        """Retry what has failed, and drop what has expired."""
+        has_store_readers = bool(self.subscriptions.catch_ups)
+        if self.subscriptions.is_any_holding_back():
+            yield self.ordering.ensure_timer
+        if has_store_readers:
+            yield self._retry_store_reads
+        if has_store_readers or self._reassembler.chunks:
+            yield self._reassembler.expire
+        if self.resumption.unclaimed:
+            yield self.resumption.expire_backlogs
+        if has_store_readers:
+            yield self._check_acknowledgments
+        if self.startup_log.counts_misses or self.resumption.expects_late_reader():
+            yield self.update_startup_log
+
+    def _retry_store_reads(self) -> None:
         """Retry store reads, in case the disk has recovered from a failure."""
-        self.ordering.ensure_timer()
         for catch_up in self.subscriptions.catch_ups:
             catch_up.pull()
 
-    def check_acknowledgments(self) -> None:
+    def _check_acknowledgments(self) -> None:
         """Update what health reports about unacknowledged messages."""
         for subscription in self.subscriptions:
             catch_up = self.subscriptions.catch_up_for(subscription)
@@ -690,10 +706,6 @@ class Delivery:
         if may_resume:
             return not chunks.is_overdue((*stream, first), time.monotonic())
         return chunks.is_receiving(*stream, time.monotonic())
-
-    def expire_chunks(self) -> None:
-        """Drop large messages that can no longer complete."""
-        self._reassembler.expire()
 
     def close(self, error: PlumtreeError | None) -> None:
         """Close all subscriptions, or fail them with `error`. Their buffers can still be read."""

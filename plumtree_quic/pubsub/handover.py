@@ -9,7 +9,7 @@ import contextlib
 import logging
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from math import inf
 
@@ -19,7 +19,6 @@ from plumtree_quic import structs
 from plumtree_quic.api.failures import Failures
 from plumtree_quic.api.message import Message
 from plumtree_quic.api.subscribe import SubscribeOptions
-from plumtree_quic.driver.past_epochs import with_outbox
 from plumtree_quic.errors import NotAllowed, WireError
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages.absences import (
@@ -39,6 +38,7 @@ from plumtree_quic.pubsub.subscription import (
     held_messages,
     reordered_messages,
 )
+from plumtree_quic.runtime.feature import Feature, Tick
 from plumtree_quic.store.contract import MessageStore, Page, StreamKey
 from plumtree_quic.wire.absences import decode_saved_backlogs, encode_saved_backlogs
 from plumtree_quic.wire.values import MAX_ITEMS
@@ -87,7 +87,7 @@ class _Unfinished:
 
 
 @attrs.define(eq=False, repr=False)
-class Handover:
+class Handover(Feature):
     """The backlogs of one running node.
 
     Args:
@@ -115,11 +115,7 @@ class Handover:
 
     @property
     def _is_durable(self) -> bool:
-        return self._can_save and self._store is not None and self._store.durable
-
-    @property
-    def _can_save(self) -> bool:
-        return with_outbox(self._store) is not None
+        return self._store is not None and self._store.durable
 
     # --- iterators --------------------------------------------------------------------------------
 
@@ -133,8 +129,12 @@ class Handover:
         elif is_canceled and subscription.pending:
             self._canceled[subscription] = time.monotonic()
 
-    def expire_canceled(self) -> None:
-        """Release the canceled iterators that no stop has followed. Call this periodically."""
+    def due_ticks(self) -> Iterator[Tick]:
+        """Release the canceled iterators that no stop has followed."""
+        if self._canceled:
+            yield self._expire_canceled
+
+    def _expire_canceled(self) -> None:
         if self._stopping_at == inf:
             cutoff = time.monotonic() - CANCEL_GRACE_S
             self._canceled = {each: at for each, at in self._canceled.items() if at >= cutoff}
@@ -143,7 +143,7 @@ class Handover:
         """Start the shutdown. From now on, an iterator that closes keeps its backlog."""
         if self._stopping_at < inf:
             return
-        self.expire_canceled()
+        self._expire_canceled()
         self._stopping_at = time.monotonic()
         for subscription in self._canceled:
             if (reader := self._delivery.resumption.readers.get(subscription)) is not None:
@@ -204,7 +204,7 @@ class Handover:
             self._held[subscription] = reordered_messages(subscription, remove=True)
 
     def _end_of(self, subscription: AnySubscription, offset: int) -> tuple[int, list[Unread]]:
-        incomplete = self._delivery.incomplete_for(subscription) if self._can_save else ()
+        incomplete = () if self._store is None else self._delivery.incomplete_for(subscription)
         return offset, [Unread((origin, epoch), seq, seq) for origin, epoch, seq in incomplete]
 
     def note_position(self) -> None:
@@ -319,7 +319,7 @@ class Handover:
 
     def find_in_store(self) -> None:
         """Start looking up the store offset at which each backlog begins."""
-        if self._can_save:
+        if self._store is not None:
             self.take_iterators()
             for unfinished in (*self._subscribers, *self._iterators):
                 for unread in unfinished.unread:
@@ -367,14 +367,13 @@ class Handover:
 
     def save(self, bookmark: int | None, *, has_never_run: bool) -> int | None:
         """Save the backlogs, and return the bookmark that goes with them."""
-        store = with_outbox(self._store)
-        if store is None or self._store is None:
+        if (store := self._store) is None:
             return bookmark
         if has_never_run:
             saved = self._delivery.resumption.saved
         else:
             ends = [each.end for each in self._subscribers]
-            offset = max(ends) if ends else bookmark or self._store.head
+            offset = max(ends) if ends else bookmark or store.head
             entries = tuple(self._saved_backlogs(offset))
             lowest = min([bookmark or offset, *(each.start for each in entries)])
             saved = SavedBacklogs(lowest, offset, entries) if entries else None
@@ -407,7 +406,7 @@ class Handover:
             )
 
 
-def forget_backlogs(store: object) -> None:
+def forget_backlogs(store: MessageStore | None) -> None:
     """Delete the saved backlogs, which this process has taken over."""
-    if (outbox := with_outbox(store)) is not None:
-        outbox.forget_outbox_value(_VALUE_NAME)
+    if store is not None:
+        store.forget_outbox_value(_VALUE_NAME)

@@ -34,6 +34,7 @@ from plumtree_quic.pubsub.registry import SubscriptionRegistry
 from plumtree_quic.pubsub.subscriber import NodeSubscriber, TakeBacklog
 from plumtree_quic.pubsub.subscription import AnySubscription, disable_yielding
 from plumtree_quic.runtime.callbacks import Callbacks
+from plumtree_quic.runtime.feature import Feature, Startup
 from plumtree_quic.runtime.supervisor import SupervisedTask
 
 logger = logging.getLogger("plumtree_quic")
@@ -56,11 +57,12 @@ GAP_REASONS = frozenset(
 
 
 @attrs.define(eq=False, repr=False)
-class Subscribers:
+class Subscribers(Feature):
     """Runs one node's subscribers.
 
     Args:
         subscribe: opens a subscription, or raises if the node is not running.
+        resume: the same at startup, for a subscriber that may continue from an earlier process.
         callbacks: counts errors in application code, and provides its `contextvars` context.
         work_allowed: until this is set, messages stay in the subscriptions' buffers.
         on_gap: signals a possible gap to the subscriptions opened with `Node.subscribe`.
@@ -73,6 +75,7 @@ class Subscribers:
     """
 
     _subscribe: Callable[[SubscribeOptions], AnySubscription]
+    _resume: Callable[[SubscribeOptions], AnySubscription]
     _callbacks: Callbacks
     _work_allowed: asyncio.Event
     _on_gap: Callable[[str | None], None] = lambda _: None
@@ -140,15 +143,13 @@ class Subscribers:
             issues += reported
         return [issue for issue in issues if issue is not None]
 
-    def start(
-        self, resume: Callable[[SubscribeOptions], AnySubscription], rng: Random, *, has_store: bool
-    ) -> None:
-        """Open every subscriber's subscription at startup. `rng` adds jitter to retries."""
+    def start(self, startup: Startup) -> None:
+        """Open every subscriber's subscription."""
         self._is_open = True
-        self._rng = rng
-        self._has_store = has_store
+        self._rng = startup.rng
+        self._has_store = startup.has_store
         for subscriber in self._subscribers:
-            self._start_subscriber(subscriber, resume)
+            self._start_subscriber(subscriber, self._resume)
 
     def check_replay(self, letter: Message, topic: str) -> None:
         """Raise ConfigError if the source of this node's `letter` would miss its replay."""
@@ -222,7 +223,7 @@ class Subscribers:
             if each.subscription and each.options.reads_from_store and not each.options.name
         ]
 
-    def close(self) -> None:
+    def close_subscriptions(self) -> None:
         """Close the subscriptions, so that no more messages are queued."""
         self._is_open = False
         for subscriber in self._subscribers:
@@ -246,7 +247,7 @@ class Subscribers:
         `is_leaving` is whether the node will tell its peers from where to resend other members'
         messages to the next process.
         """
-        self.close()
+        self.close_subscriptions()
         self.has_never_run |= not self._work_allowed.is_set()
         for subscriber in self._subscribers:
             can_rewind = self._has_store or (is_leaving and not subscriber.options.own)

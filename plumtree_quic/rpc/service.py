@@ -1,15 +1,16 @@
 """The entry point for RPC: builds the RPC components, and dispatches incoming frames to them."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from plumtree_quic import wire
 from plumtree_quic.concurrency.step_budget import budget_of
 from plumtree_quic.driver.direct.channel import DirectChannel
-from plumtree_quic.errors import PlumtreeError
+from plumtree_quic.errors import NodeClosed, PlumtreeError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.direct import Direct, DirectKind
+from plumtree_quic.observe.callback_health import HealthIssue
 from plumtree_quic.rpc import goaway, handlers
 from plumtree_quic.rpc.authorization import Authorization
 from plumtree_quic.rpc.direct import DirectMessages
@@ -18,6 +19,7 @@ from plumtree_quic.rpc.requests import Requests
 from plumtree_quic.rpc.routing import Router
 from plumtree_quic.rpc.transport import RpcTransport
 from plumtree_quic.runtime.callbacks import Callbacks
+from plumtree_quic.runtime.feature import Feature, Tick
 from plumtree_quic.runtime.metadata import Metadata
 from plumtree_quic.runtime.reload import Reloader
 from plumtree_quic.runtime.state import NodeState
@@ -26,7 +28,7 @@ if TYPE_CHECKING:
     from plumtree_quic.api.spans import SpanFactory
 
 
-class RpcService:
+class RpcService(Feature):
     """A node's RPC client and server.
 
     Args:
@@ -76,7 +78,7 @@ class RpcService:
             DirectKind.RECALL: self.handlers.scheduler.on_recall,
         }
 
-    def start(self, loop: asyncio.AbstractEventLoop, channel: DirectChannel, seed: int) -> None:
+    def bind(self, loop: asyncio.AbstractEventLoop, channel: DirectChannel, seed: int) -> None:
         """Bind the service to the node's event loop and links, and seed its load balancer."""
         self.transport.loop = loop
         self.handlers.budget = budget_of(loop)
@@ -95,7 +97,16 @@ class RpcService:
         self.router.link_down(peer)
         self.goaway.link_down(peer)
 
-    def close(self, error: PlumtreeError) -> None:
-        """Fail all pending requests, because the node has stopped."""
+    def due_ticks(self) -> Iterator[Tick]:
+        """Let the links close that requests no longer use."""
+        if self.transport.channel.has_leases:
+            yield self.transport.expire_leases
+
+    def health_issues(self, now: float) -> Iterable[HealthIssue]:
+        """Return the problems of the handlers."""
+        return self.handlers.health_issues(now)
+
+    def close(self, error: PlumtreeError | None) -> None:
+        """Fail all pending requests."""
         self.router.close()
-        self.pending.close(error)
+        self.pending.close(error or NodeClosed("the node was shut down"))

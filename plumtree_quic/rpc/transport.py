@@ -13,7 +13,8 @@ import attrs
 
 from plumtree_quic import wire
 from plumtree_quic.config.addresses import Address, parse_address
-from plumtree_quic.driver.direct.channel import DirectChannel, Lease
+from plumtree_quic.driver.direct.channel import DirectChannel
+from plumtree_quic.driver.direct.closer import Lease
 from plumtree_quic.driver.direct.piece_receiver import IncomingTransfer
 from plumtree_quic.driver.direct.piece_sender import OutgoingTransfer
 from plumtree_quic.errors import ConfigError, LinkError, PlumtreeError

@@ -30,6 +30,7 @@ Errors are contained
 
 The other files:
 
+- feature.py is the interface through which the node starts, ticks, checks and closes a feature.
 - instance.py reserves a port and a state directory for each process that shares a certificate.
 - metadata.py publishes the data of `Node.describe` and the handler names, at a limited rate.
 - tracing.py creates the spans of deliveries, and the exporter of a standalone node.

@@ -7,7 +7,7 @@ members must fetch, so changes in quick succession are coalesced.
 import asyncio
 import logging
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, override
 
 import attrs
 
@@ -21,6 +21,7 @@ from plumtree_quic.messages.builtin_names import (
 )
 from plumtree_quic.observe.callback_health import HealthIssue
 from plumtree_quic.rates import TokenBucket
+from plumtree_quic.runtime.feature import Feature, Startup
 from plumtree_quic.runtime.state import NodeState
 from plumtree_quic.wire.signed import SHORTER_CHAIN_ADVICE
 
@@ -39,7 +40,7 @@ COALESCE_INTERVAL_S = 0.25
 
 
 @attrs.define(eq=False, repr=False)
-class Metadata:
+class Metadata(Feature):
     """A node's own metadata. `current` holds the values for its next membership record."""
 
     _state: NodeState
@@ -55,8 +56,9 @@ class Metadata:
     _timer: asyncio.TimerHandle | None = None
     _has_started: bool = False
 
-    def finish_startup(self) -> None:
-        """Call this once the declared groups are advertised."""
+    @override
+    def start(self, startup: Startup) -> None:
+        """Start checking for room. The declared groups must be advertised by now."""
         self._has_started = True
 
     def check_room(self, **changes: Any) -> None:
@@ -133,7 +135,8 @@ class Metadata:
 
     # --- names that members cannot see ------------------------------------------------------------
 
-    def health_issues(self) -> list[HealthIssue]:
+    @override
+    def health_issues(self, now: float) -> list[HealthIssue]:
         """Return the names that members cannot see, for `Node.health`."""
         driver = self._state.started_driver
         if driver is None or not driver.omitted_names:

@@ -72,18 +72,18 @@ class _Pool:
     def __init__(self, per_minute: int, burst: int) -> None:
         self._budget = TokenBucket(per_minute / WINDOW_S, burst)
         # By kind and source, in the order in which they end.
-        self._windows: dict[tuple[str, str], _Window] = {}
+        self.windows: dict[tuple[str, str], _Window] = {}
 
     def admit(self, event: AuditEvent, source: str, now: float) -> AuditEvent | None:
         budget = self._budget
         budget.refill(now)
-        is_full = budget.level < 1 or len(self._windows) >= budget.burst
-        if is_full and (event.kind, source) not in self._windows:
+        is_full = budget.level < 1 or len(self.windows) >= budget.burst
+        if is_full and (event.kind, source) not in self.windows:
             source = ANY_SOURCE
         key = (event.kind, source)
-        window = self._windows.get(key)
+        window = self.windows.get(key)
         if window is None or window.ends_at <= now:
-            suppressed = self._windows.pop(key).suppressed if window else 0
+            suppressed = self.windows.pop(key).suppressed if window else 0
             return self._open_window(event, source, suppressed, now)
         fingerprint = _fingerprint(event)
         seen = window.fingerprints
@@ -101,7 +101,7 @@ class _Pool:
         return event
 
     def flush(self, now: float, *, is_final: bool) -> list[AuditEvent]:
-        windows = self._windows
+        windows = self.windows
         events = []
         for key in list(takewhile(lambda key: is_final or windows[key].ends_at <= now, windows)):
             window = windows.pop(key)
@@ -118,7 +118,7 @@ class _Pool:
         # A count is released even if that overdraws the budget, but its source is then forgotten.
         if source == ANY_SOURCE or self._budget.level >= 0:
             window = _Window(now + WINDOW_S, released=1, fingerprints={_fingerprint(event)})
-            self._windows[event.kind, source] = window
+            self.windows[event.kind, source] = window
         return attrs.evolve(event, suppressed=suppressed, source=source)
 
     def _charge(self, source: str, now: float) -> None:
@@ -144,6 +144,11 @@ class AuditLimiter:
         if "address" in event.fields and event.kind != "identity.conflict":
             return self._unauthenticated.admit(event, _network_of(_host_of(event)), now)
         return self._authenticated.admit(event, ANY_SOURCE, now)
+
+    @property
+    def has_windows(self) -> bool:
+        """Whether any source is being limited."""
+        return bool(self._authenticated.windows or self._unauthenticated.windows)
 
     def flush(self, now: float, *, is_final: bool) -> list[AuditEvent]:
         """Return the last suppressed event of each window that has ended, or of all if final."""

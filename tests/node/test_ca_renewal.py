@@ -105,3 +105,29 @@ def test_version_in_the_files_is_used_once_it_begins(tmp_path, monkeypatch):
     for _ in range(2):
         snapshot, _ = quic.poll(snapshot)
     assert (quic.credentials.path[1], quic.credentials.generation) == (new.cert, 2)
+
+
+def test_own_chain_is_validated_again_only_once_its_verdict_can_have_changed(tmp_path, monkeypatch):
+    site = Site(tmp_path)
+    issuer = site.issuing(not_after=utc(seconds=600))
+    leaf = site.root.node("a", issuer=issuer)
+    quic = QuicConfig(*leaf.write(tmp_path, "a"), tmp_path / "ca.crt")
+    times = []
+    check_chain = credentials.check_chain
+    quic.poll()
+
+    def record(*arguments):
+        times.append(arguments[-1])
+        return check_chain(*arguments)
+
+    monkeypatch.setattr(credentials, "check_chain", record)
+    advance_clock(monkeypatch, credentials, 300)
+    quic.poll()
+    assert (times, quic.ca_problem) == ([], "")
+    for seconds in (601, -10 * 365 * 86_400):
+        advance_clock(monkeypatch, credentials, seconds)
+        quic.poll()
+        assert quic.ca_problem
+    advance_clock(monkeypatch, credentials, 0)
+    quic.poll()
+    assert quic.ca_problem == ""

@@ -27,6 +27,22 @@ def test_continuing_losses_are_aggregated_per_interval():
     assert REPORT_INTERVAL_S == 10.0
 
 
+def test_increase_that_the_rate_limit_held_back_is_reported_without_a_further_change():
+    watch = LossWatch()
+    watch.poll({"order_gaps": 1}, 0.0)
+    assert watch.poll({"order_gaps": 3}, 1.0) == []
+    assert watch.poll({"order_gaps": 3}, 2.0) == []
+    assert [loss.count for loss in watch.poll({"order_gaps": 3}, REPORT_INTERVAL_S)] == [2]
+
+
+def test_excuse_without_an_increase_does_not_hide_a_later_loss():
+    watch = LossWatch()
+    watch.poll({"order_gaps": 0}, 0.0)
+    watch.excuse("order_gaps", 1)
+    assert watch.poll({"order_gaps": 0}, 1.0) == []
+    assert [loss.count for loss in watch.poll({"order_gaps": 1}, 2.0)] == [1]
+
+
 def test_no_reason_is_both_a_loss_and_a_delay():
     assert not set(LOSSES) & set(DELAYS)
 

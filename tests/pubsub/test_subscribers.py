@@ -27,6 +27,7 @@ from plumtree_quic.pubsub.subscriber import NodeSubscriber
 from plumtree_quic.pubsub.subscribers import Subscribers
 from plumtree_quic.pubsub.subscription import Subscription
 from plumtree_quic.runtime.callbacks import Callbacks
+from plumtree_quic.runtime.feature import Startup
 from tests.rigs import inside
 from tests.rigs.nodes import cluster, joined, node
 from tests.rigs.private import virtual
@@ -83,11 +84,11 @@ def subscribers(source, callbacks):
             super().add(NodeSubscriber(options, WorkOptions(), function, on_gap, callbacks, None))
 
         def start(self):
-            super().start(source.subscribe, Random(0), has_store=False)
+            super().start(Startup(Random(0), False, lambda: True, lambda: False, lambda: False))
 
     work_allowed = asyncio.Event()
     work_allowed.set()
-    return Harness(source.subscribe, callbacks, work_allowed)
+    return Harness(source.subscribe, source.subscribe, callbacks, work_allowed)
 
 
 def options(**changes):

@@ -51,7 +51,7 @@ class Service:
         metadata = Metadata(NodeState(host.id, None))  # Without a driver, it publishes no records.
         size, callbacks = host.config.max_message_size, Callbacks(None)
         self.rpc = RpcService(state, size, callbacks, reloader, metadata, print, wait_while_joining)
-        self.rpc.start(host.loop, host.driver.direct, seed=0)
+        self.rpc.bind(host.loop, host.driver.direct, seed=0)
         self.handlers, self.requests = self.rpc.handlers, self.rpc.requests
         host.direct_handler = self.receive_soon
 
