@@ -28,6 +28,7 @@ from plumtree_quic.testing import cluster, fake_nodes
 from plumtree_quic.wire.maps import pack_page
 from tests.rigs import inside
 from tests.rigs.map_fleet import POLICY, fleet_of
+from tests.rigs.marks import scaled
 from tests.rigs.private import policy_text, virtual
 from tests.soak.system.idle import idle_traffic
 
@@ -118,12 +119,13 @@ async def test_later_write_wins_against_a_clock_that_is_ahead(skew_s):
 
 
 @pytest.mark.slow
+@scaled("checks", ci=14, soak=60)  # over more than two of the longest pauses
 @virtual
-async def test_entry_from_the_future_degrades_health_until_it_is_rewritten():
+async def test_entry_from_the_future_degrades_health_until_it_is_rewritten(checks):
     async with fleet_of("w1", "w2", "w3", "r1") as fleet:
         await (await fleet.start("w4", 3_600.0)).put("key", b"on")
         await asyncio.sleep(125.0)
-        for _ in range(60):
+        for _ in range(checks):
             await asyncio.sleep(5.0)
             assert "w4 from more than a minute in the future" in str(fleet.nodes["r1"].health())
         fleet.copy("w4").wall_us = fleet.copy("r1").wall_us

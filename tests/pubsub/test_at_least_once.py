@@ -19,6 +19,7 @@ from plumtree_quic import (
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.testing import cluster
 from tests.rigs import inside, nodes
+from tests.rigs.marks import matrix
 from tests.rigs.private import payloads, policy_text, quiet_config, take_all, virtual
 
 CONFIG = quiet_config(max_message_size=1 << 20)
@@ -60,9 +61,17 @@ async def publisher_and_reader(store):
         yield publisher, restart, watcher.alarms
 
 
-@pytest.mark.parametrize("order", ["unordered", "fifo"])
-@pytest.mark.parametrize("is_open", [True, False], ids=["open", "closed"])
-@pytest.mark.parametrize("topic", ["orders", "pay.eu"])
+@matrix(
+    order=["unordered", "fifo"],
+    is_open=[True, False],
+    topic=["orders", "pay.eu"],
+    ci=[
+        ("unordered", True, "orders"),
+        ("fifo", True, "pay.eu"),
+        ("unordered", False, "pay.eu"),
+        ("fifo", False, "orders"),
+    ],
+)
 @virtual
 async def test_messages_outlive_retention_and_their_publisher(topic, is_open, order):
     async with publisher_and_reader(MemoryStore()) as (publisher, restart, alarms):

@@ -14,6 +14,7 @@ from plumtree_quic.rates import TokenBucket
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
+from tests.rigs.marks import matrix
 from tests.rigs.private import drop_keys, policy_text, virtual
 
 pytestmark = pytest.mark.slow
@@ -125,9 +126,12 @@ async def test_node_that_joins_during_a_large_message_receives_it(has_store):
         assert (reader.received, reader.alarms) == (["large", b"later"], [])
 
 
-@stores
-@readers
-@pytest.mark.parametrize("downtime_s", [0.1, 10])
+@matrix(
+    downtime_s=[0.1, 10],
+    has_store=[False, True],
+    is_iterator=[False, True],
+    ci=[(0.1, False, False), (0.1, True, True), (10, False, True), (10, True, False)],
+)
 @virtual
 async def test_restart_during_a_large_message_keeps_the_order(has_store, is_iterator, downtime_s):
     async with cluster(2, config=CONFIG) as net:
@@ -167,8 +171,7 @@ async def test_expired_start_of_a_large_message_is_a_loss_only_after_a_restart(h
         assert "chunks_dropped_past" in reader.alarms if has_restarted else not reader.alarms
 
 
-@stores
-@pytest.mark.parametrize("topic", ["news", "pay.eu"])
+@matrix(topic=["news", "pay.eu"], has_store=[False, True], ci=[("news", False), ("pay.eu", True)])
 @virtual
 async def test_large_message_that_its_publisher_abandons_is_no_loss(has_store, topic, caplog):
     config = PlumtreeConfig.lan(max_message_size=len(LARGE), shutdown_timeout=2)
@@ -376,9 +379,17 @@ class SlowReader(Reader):
         await super().handle(item)
 
 
-@stores
-@pytest.mark.parametrize("calls_leave", [False, True])
-@pytest.mark.parametrize("topic", ["news", "pay.eu"])
+@matrix(
+    calls_leave=[False, True],
+    topic=["news", "pay.eu"],
+    has_store=[False, True],
+    ci=[
+        (False, "news", False),
+        (False, "pay.eu", True),
+        (True, "news", True),
+        (True, "pay.eu", False),
+    ],
+)
 @virtual
 async def test_next_process_gets_what_arrives_while_a_subscriber_finishes(
     has_store, calls_leave, topic

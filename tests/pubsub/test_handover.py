@@ -9,6 +9,7 @@ import pytest
 from plumtree_quic import Delegate, MemoryStore, PlumtreeConfig, SqliteStore
 from plumtree_quic.testing import cluster
 from tests.rigs.instances import Disk
+from tests.rigs.marks import matrix
 from tests.rigs.private import virtual
 from tests.rigs.waiting import until
 
@@ -65,11 +66,15 @@ class Shop(Delegate):
         await self.stop()
 
 
-storages = pytest.mark.parametrize("storage", ["none", "memory", "disk"])
+STORAGES = ["none", "memory", "disk"]
+storages = pytest.mark.parametrize("storage", STORAGES)
 
 
-@storages
-@pytest.mark.parametrize("options", [{}, {"order": "fifo"}], ids=["default", "fifo"])
+@matrix(
+    options=[{}, {"order": "fifo"}],
+    storage=STORAGES,
+    ci=[({}, "none"), ({"order": "fifo"}, "memory"), ({}, "disk"), ({"order": "fifo"}, "none")],
+)
 @virtual
 async def test_only_the_subscriber_with_the_backlog_gets_it(storage, options):
     async with cluster(2, config=CONFIG) as net:
@@ -284,9 +289,19 @@ async def read(shop, node):
             await asyncio.sleep(0.25)
 
 
-@storages
-@pytest.mark.parametrize("cancel_at", ["before", "during", "after"])
-@pytest.mark.parametrize("delay_s", [0, 5])
+@matrix(
+    cancel_at=["before", "during", "after"],
+    delay_s=[0, 5],
+    storage=STORAGES,
+    ci=[
+        ("before", 0, "none"),
+        ("before", 5, "memory"),
+        ("during", 0, "disk"),
+        ("during", 5, "none"),
+        ("after", 0, "memory"),
+        ("after", 5, "disk"),
+    ],
+)
 @virtual
 async def test_iterator_resumes_at_its_first_unread_message(storage, cancel_at, delay_s):
     async with cluster(2, config=CONFIG) as net:

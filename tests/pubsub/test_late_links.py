@@ -204,7 +204,19 @@ async def test_restarted_node_gets_each_message_once(skew_s, wait_s):
             assert (sorted(first.received + second.received), second.counts) == (sent, {})
 
 
-@matrix(skew_s=[-50, 0, 50], wait_s=[0, 25], ci=[(-50, 25), (0, 25), (50, 0), (50, 25)])
+@matrix(
+    group_kind=["plain", "default"],
+    skew_s=[-50, 0, 50],
+    wait_s=[0, 25],
+    ci=[
+        ("plain", -50, 25),
+        ("plain", 0, 25),
+        ("plain", 50, 0),
+        ("plain", 50, 25),
+        ("default", 50, 25),
+    ],
+    indirect=["group_kind"],
+)
 @pytest.mark.usefixtures("group_kind")
 @virtual
 async def test_new_replica_repeats_no_job(skew_s, wait_s):

@@ -10,6 +10,7 @@ from plumtree_quic.messages.broadcast import Digest
 from plumtree_quic.node.alarms import RECOUNT_WINDOW_S
 from plumtree_quic.testing import cluster
 from tests.rigs.instances import Disk
+from tests.rigs.marks import matrix
 from tests.rigs.private import filter_frames, virtual
 
 CONFIG = PlumtreeConfig()
@@ -59,8 +60,11 @@ async def publish(node):
         await asyncio.sleep(INTERVAL_S)
 
 
-@pytest.mark.parametrize("crashes", [False, True])
-@pytest.mark.parametrize("options", [{}, {"order": "fifo"}], ids=["default", "fifo"])
+@matrix(
+    crashes=[False, True],
+    options=[{}, {"order": "fifo"}],
+    ci=[(False, {}), (True, {"order": "fifo"})],
+)
 @virtual
 async def test_gets_what_the_caches_hold_and_reports_the_rest(crashes, options):
     async with cluster(2, config=CONFIG) as net:

@@ -7,6 +7,7 @@ import pytest
 
 from plumtree_quic import Delegate, MemoryStore, PlumtreeConfig
 from plumtree_quic.testing import cluster, run_in_virtual_time
+from tests.rigs.marks import matrix
 
 pytestmark = pytest.mark.slow
 
@@ -68,8 +69,7 @@ def test_loss_soon_after_a_join_is_reported_while_messages_flow(payload, earlier
     assert [each.count for each in caplog.records if "messages expired" in each.message] == [5]
 
 
-@pytest.mark.parametrize("has_store", [False, True])
-@pytest.mark.parametrize("idle_s", [0, 5 * TTL_S])
+@matrix(has_store=[False, True], idle_s=[0, 5 * TTL_S], ci=[(False, 5 * TTL_S), (True, 0)])
 def test_history_is_not_reported(has_store, idle_s):
     async def main():
         witness = Witness()

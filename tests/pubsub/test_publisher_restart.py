@@ -144,7 +144,7 @@ def test_earlier_epochs_come_first(scenario, feature, seed, tmp_path):
     run(scenario, feature, seed, tmp_path)
 
 
-@pytest.mark.parametrize("seed", range(2, 12))
+@pytest.mark.parametrize("seed", sweep(range(2, 12), ci=range(2, 6)))
 @pytest.mark.parametrize("scenario", [restart_both, restart_during_partition])
 def test_earlier_epochs_come_first_whichever_peer_connects_first(scenario, seed, tmp_path):
     run(scenario, "plain", seed, tmp_path)

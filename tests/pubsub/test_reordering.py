@@ -21,6 +21,7 @@ from plumtree_quic.testing.convergence import message_differences
 from tests.rigs import inside, nodes
 from tests.rigs.clients import read, serving
 from tests.rigs.instances import Disk
+from tests.rigs.marks import matrix
 from tests.rigs.private import filter_frames, payloads, policy_text, take_all, virtual
 from tests.rigs.waiting import until
 
@@ -160,8 +161,7 @@ async def test_missed_messages_of_a_restarted_publisher_come_before_its_new_ones
         assert shop.received == [*range(5), *sent]
 
 
-@pytest.mark.parametrize("cut_s", [4, 25])
-@pytest.mark.parametrize("side", [["r"], ["r", "near"]], ids=["alone", "with a peer"])
+@matrix(cut_s=[4, 25], side=[["r"], ["r", "near"]], ci=[(4, ["r", "near"]), (25, ["r"])])
 @virtual
 async def test_partition_keeps_the_order(side, cut_s):
     async with cluster(2, config=CONFIG) as net:

@@ -23,6 +23,7 @@ from plumtree_quic.pubsub import backlog
 from plumtree_quic.pubsub.backpressure import SubscriberBackpressure
 from plumtree_quic.testing import cluster, run_in_virtual_time
 from tests.rigs.copies import Disk
+from tests.rigs.marks import matrix, scaled, sweep
 
 pytestmark = pytest.mark.slow
 
@@ -133,8 +134,7 @@ def test_burst_does_not_overflow_an_iterator(order):
     run(scenario)
 
 
-@pytest.mark.parametrize("size", [20_000, 500_000])
-@pytest.mark.parametrize("compresses", [False, True])
+@matrix(size=[20_000, 500_000], compresses=[False, True], ci=[(20000, False), (500000, True)])
 def test_burst_does_not_exceed_the_byte_limit(size, compresses):
     async def scenario(net):
         count = 30_000_000 // size
@@ -230,19 +230,20 @@ def test_subscriber_that_crawls_is_left_behind(own):
     run(scenario)
 
 
-def test_backpressure_passes_through_a_pipeline():
+@scaled("count", ci=2_500, soak=4_000)  # the buffer holds about 1,600
+def test_backpressure_passes_through_a_pipeline(count):
     async def scenario(net):
         worker = Worker(100)
         payload = bytes(10_000)
         await start(net, "sink", "output", worker.handle)
         stage = await start(net, "stage", "rows", lambda _: stage.broadcast(payload, "output"))
-        await publish(await start(net, "script"), 4_000, payload=payload, batch=1)
-        assert await worker.finish() == 4_000
+        await publish(await start(net, "script"), count, payload=payload, batch=1)
+        assert await worker.finish() == count
 
     run(scenario)
 
 
-@pytest.mark.parametrize("size", [1, 2, 3, 4])
+@pytest.mark.parametrize("size", sweep([1, 2, 3, 4], ci=[1, 2, 3]))
 def test_subscribers_that_feed_each_other_in_a_ring_do_not_deadlock(size):
     async def scenario(net):
         payload = bytes(10_000)

@@ -12,6 +12,7 @@ from plumtree_quic import GiveUp, MemoryStore, NodeClosed
 from plumtree_quic.api.message import Gap
 from plumtree_quic.testing import cluster
 from plumtree_quic.typed import typed
+from tests.rigs.marks import matrix
 from tests.rigs.private import take_all, virtual
 from tests.rigs.waiting import WAIT_S, until
 from tests.rigs.workers import Losses
@@ -66,9 +67,27 @@ async def worker(net, function, *, store=None, **options):
         yield node, delegate.counts
 
 
-@pytest.mark.parametrize("has_store", [False, True])
-@pytest.mark.parametrize("options", [{}, {"concurrency": 2}, {"key": lambda _: ""}], ids=list)
-@pytest.mark.parametrize("function", [fail, fail_in_thread, hang, fail_when_canceled, fail_late])
+ONE_KEY = {"key": lambda _: ""}
+
+
+@matrix(
+    has_store=[False, True],
+    options=[{}, {"concurrency": 2}, ONE_KEY],
+    function=[fail, fail_in_thread, hang, fail_when_canceled, fail_late],
+    ci=[
+        (False, {}, fail),
+        (True, {"concurrency": 2}, fail),
+        (False, ONE_KEY, fail),
+        (True, {}, fail_in_thread),
+        (False, {"concurrency": 2}, fail_in_thread),
+        (True, ONE_KEY, hang),
+        (False, {}, hang),
+        (False, {"concurrency": 2}, fail_when_canceled),
+        (True, {}, fail_when_canceled),
+        (False, ONE_KEY, fail_late),
+        (True, {}, fail_late),
+    ],
+)
 @virtual
 async def test_shutdown_reports_each_unfinished_message_once(function, options, has_store):
     async with cluster(1) as net:

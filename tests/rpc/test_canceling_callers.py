@@ -8,6 +8,7 @@ import pytest
 
 from plumtree_quic.node.node import runtime_of
 from plumtree_quic.testing import cluster
+from tests.rigs.marks import matrix
 from tests.rigs.private import virtual
 
 
@@ -52,8 +53,7 @@ class Fleet:
         return {reason: count for reason, count in stats.failed.items() if count}
 
 
-@pytest.mark.parametrize("warm_up", [0, 30])
-@pytest.mark.parametrize("latency_s", [0.02, 0.3])
+@matrix(warm_up=[0, 30], latency_s=[0.02, 0.3], ci=[(0, 0.3), (30, 0.02)])
 @virtual
 async def test_hung_member_is_avoided(latency_s, warm_up):
     async with Fleet(latency_s).running() as fleet:
