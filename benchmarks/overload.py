@@ -20,6 +20,7 @@ from pathlib import Path
 from random import Random
 
 import attrs
+lazy from matplotlib.figure import Figure
 
 from plumtree_quic import LinkError, Node, Request
 from plumtree_quic.testing import cluster, run_in_virtual_time
@@ -102,8 +103,6 @@ async def measure(workload: Workload, load: float, calls: int = 2_000, seed: int
 
 
 def draw(path: Path, curves: dict[str, list[float]]) -> None:
-    from matplotlib.figure import Figure
-
     figure = Figure(figsize=(7, 4))
     axes = figure.subplots()
     axes.plot([0.5, 1, 3], [0.5, 1, 1], color="gray", linestyle=":", label="Ideal")

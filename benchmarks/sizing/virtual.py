@@ -114,7 +114,7 @@ def measure(load: Load, best_s: float, end_turn: Callable[[], None]) -> Usage:
     meter = Meter(clock, best_s)
     from plumtree_quic.net import engine
     from plumtree_quic.net.udp import UdpSocket
-    from plumtree_quic.node.lifecycle import InstanceSlot
+    from plumtree_quic.runtime import instance
 
     class Socket(UdpSocket):
         """Delays packets by the network latency, and while the node is busy."""
@@ -139,8 +139,7 @@ def measure(load: Load, best_s: float, end_turn: Callable[[], None]) -> Usage:
 
             super().__init__(bound, lambda each: loop.call_later(LATENCY_S, arrive, each))
 
-    # That module has another path in the last release, which can be the baseline.
-    sys.modules[InstanceSlot.__module__].UdpSocket = Socket
+    instance.UdpSocket = Socket
     # Otherwise the nodes would see the wall clock drift from the monotonic clock.
     engine.datetime = VirtualDatetime
     loop = asyncio.SelectorEventLoop(clock)

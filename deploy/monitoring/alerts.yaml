@@ -589,7 +589,7 @@ groups:
       # - 0, if the group is being retired.
       # - 2, if the only running keeper expects another.
       # - 1, after forget-keeper. A keeper on an empty volume expects no other either, so that alone
-      #   proves nothing. One of 0.9.0 does not report the command, but has had time to miss another.
+      #   proves nothing.
       # - The previous number, for as long as the job has a target.
       # - 1, for a new group with one keeper.
       - record: plumtree:keepers:required
@@ -597,12 +597,7 @@ groups:
           2 * group by (job, group) (last_over_time(plumtree:keepers:running[1s]) >= 2)
           or 0 * last_over_time(plumtree:keepers:retiring[1s])
           or 2 * group by (job, group) (plumtree_kept_group_keepers >= 2 or plumtree_kept_group_missing_keepers > 0)
-          or group by (job, group) (
-            plumtree_kept_group_keepers == 1 and plumtree_kept_group_reduced == 1
-            or (plumtree_kept_group_has_publishers == 1 unless plumtree_kept_group_keepers)
-            and on (job, instance) plumtree_uptime_seconds > 420
-            and on (job, group) max_over_time(plumtree:keepers:running[7m]) == 1
-          )
+          or group by (job, group) (plumtree_kept_group_keepers == 1 and plumtree_kept_group_reduced == 1)
           or last_over_time(plumtree:keepers:previous[1s]) > 0 and on (job) (up or plumtree_health_status)
           or last_over_time(plumtree:keepers:running[1s]) unless last_over_time(plumtree:keepers:previous[1s]) > 0
       # The delay allows for the restart of one of two keepers, or of the only one.
@@ -628,7 +623,6 @@ groups:
       # The jobs that depend on a node, labeled with its outbox if that has an ID. Live replicas
       # hold the recent jobs, so these do not count. Neither do:
       # - The jobs in an outbox in memory. A stopping node hands them over, and leaves no volume.
-      #   A node of 0.9.0 without a store exports no outbox metrics.
       # - Undeclared failed jobs. They also hide the age of the pending ones, so their group counts
       #   only if it has no replica, or if its pending jobs have used some of their retention.
       # - The undeclared jobs of a group whose keepers declare `publishers`.
@@ -644,7 +638,6 @@ groups:
             unless (plumtree_kept_group_replicas > 0 and plumtree_kept_group_oldest_seconds < 10
             unless plumtree_kept_group_failed > 0 unless plumtree_kept_group_scheduled > 0)
             unless on (job, instance) plumtree_outbox_in_memory == 1
-            unless (plumtree_kept_group_replicas > 0 unless on (job, instance) plumtree_outbox_max_messages > 0)
             unless (plumtree_kept_group_replicas > 0 and plumtree_kept_group_failed > 0
             and plumtree_kept_group_declared == 0 and plumtree_kept_group_retention_used_ratio == 0
             unless plumtree_kept_group_scheduled > 0)

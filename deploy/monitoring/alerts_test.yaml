@@ -1322,8 +1322,6 @@ tests:
         values: "0x10 stale"
       - series: 'plumtree_kept_group_replicas{job="c", instance="a", group="billing"}'
         values: "0x5 1x4 stale"
-      - series: 'plumtree_outbox_max_messages{job="c", instance="a"}'
-        values: "100000x10 stale"
       - series: 'plumtree_outbox_info{job="c", instance="a", outbox="disk1", state="open"}'
         values: "1x10 stale"
     alert_rule_test:
@@ -1469,8 +1467,6 @@ tests:
         values: "2x2 stale"
       - series: 'plumtree_kept_group_oldest_seconds{job="c", instance="backlog", group="billing"}'
         values: "60x2 stale"
-      - series: 'plumtree_outbox_max_messages{job="c", instance="backlog"}'
-        values: "1000x2 stale"
       - series: 'plumtree_kept_group_pending{job="c", instance="failed", group="billing"}'
         values: "0x2 stale"
       - series: 'plumtree_kept_group_failed{job="c", instance="failed", group="billing"}'
@@ -1479,8 +1475,6 @@ tests:
         values: "2x2 stale"
       - series: 'plumtree_kept_group_oldest_seconds{job="c", instance="failed", group="billing"}'
         values: "5x2 stale"
-      - series: 'plumtree_outbox_max_messages{job="c", instance="failed"}'
-        values: "1000x2 stale"
       - series: 'plumtree_kept_group_pending{job="c", instance="recent", group="billing"}'
         values: "4x2 stale"
       - series: 'plumtree_kept_group_failed{job="c", instance="recent", group="billing"}'
@@ -1489,8 +1483,6 @@ tests:
         values: "2x2 stale"
       - series: 'plumtree_kept_group_oldest_seconds{job="c", instance="recent", group="billing"}'
         values: "1x2 stale"
-      - series: 'plumtree_outbox_max_messages{job="c", instance="recent"}'
-        values: "1000x2 stale"
       - series: 'plumtree_kept_group_pending{job="c", instance="diskless", group="billing"}'
         values: "50x2 stale"
       - series: 'plumtree_kept_group_failed{job="c", instance="diskless", group="billing"}'
@@ -1499,6 +1491,8 @@ tests:
         values: "2x2 stale"
       - series: 'plumtree_kept_group_oldest_seconds{job="c", instance="diskless", group="billing"}'
         values: "60x2 stale"
+      - series: 'plumtree_outbox_in_memory{job="c", instance="diskless"}'
+        values: "1x2 stale"
       - series: 'plumtree_kept_group_pending{job="c", instance="finished", group="billing"}'
         values: "9 9 0 stale"
       - series: 'plumtree_kept_group_failed{job="c", instance="finished", group="billing"}'
@@ -1535,8 +1529,6 @@ tests:
         values: "600x2 stale"
       - series: 'plumtree_kept_group_retention_used_ratio{job="c", instance="memory", group="billing"}'
         values: "0x2 stale"
-      - series: 'plumtree_outbox_max_messages{job="c", instance="memory"}'
-        values: "1000x2 stale"
       - series: 'plumtree_outbox_in_memory{job="c", instance="memory"}'
         values: "1x2 stale"
       - series: 'plumtree_kept_group_pending{job="c", instance="failed", group="billing"}'
@@ -1551,8 +1543,6 @@ tests:
         values: "600x2 stale"
       - series: 'plumtree_kept_group_retention_used_ratio{job="c", instance="failed", group="billing"}'
         values: "0x2 stale"
-      - series: 'plumtree_outbox_max_messages{job="c", instance="failed"}'
-        values: "1000x2 stale"
       - series: 'plumtree_outbox_in_memory{job="c", instance="failed"}'
         values: "0x2 stale"
       - series: 'plumtree_kept_group_pending{job="c", instance="busy", group="billing"}'
@@ -1567,8 +1557,6 @@ tests:
         values: "600x2 stale"
       - series: 'plumtree_kept_group_retention_used_ratio{job="c", instance="busy", group="billing"}'
         values: "0x2 stale"
-      - series: 'plumtree_outbox_max_messages{job="c", instance="busy"}'
-        values: "1000x2 stale"
       - series: 'plumtree_outbox_in_memory{job="c", instance="busy"}'
         values: "0x2 stale"
       - series: 'plumtree_kept_group_pending{job="c", instance="backlog", group="billing"}'
@@ -1583,8 +1571,6 @@ tests:
         values: "600x2 stale"
       - series: 'plumtree_kept_group_retention_used_ratio{job="c", instance="backlog", group="billing"}'
         values: "0.002x2 stale"
-      - series: 'plumtree_outbox_max_messages{job="c", instance="backlog"}'
-        values: "1000x2 stale"
       - series: 'plumtree_outbox_in_memory{job="c", instance="backlog"}'
         values: "0x2 stale"
       - series: 'plumtree_kept_group_pending{job="c", instance="unserved", group="billing"}'
@@ -1599,8 +1585,6 @@ tests:
         values: "600x2 stale"
       - series: 'plumtree_kept_group_retention_used_ratio{job="c", instance="unserved", group="billing"}'
         values: "0x2 stale"
-      - series: 'plumtree_outbox_max_messages{job="c", instance="unserved"}'
-        values: "1000x2 stale"
       - series: 'plumtree_outbox_in_memory{job="c", instance="unserved"}'
         values: "0x2 stale"
       - series: 'plumtree_kept_group_pending{job="c", instance="declared", group="billing"}'
@@ -1615,8 +1599,6 @@ tests:
         values: "600x2 stale"
       - series: 'plumtree_kept_group_retention_used_ratio{job="c", instance="declared", group="billing"}'
         values: "0x2 stale"
-      - series: 'plumtree_outbox_max_messages{job="c", instance="declared"}'
-        values: "1000x2 stale"
       - series: 'plumtree_outbox_in_memory{job="c", instance="declared"}'
         values: "0x2 stale"
     alert_rule_test:

@@ -10,6 +10,7 @@ from plumtree_quic.errors import (
     LinkError,
     StoreError,
 )
+lazy from plumtree_quic.store.sqlite_schema import StoreDamaged
 
 __all__ = ["exit_status"]
 
@@ -68,6 +69,4 @@ def exit_status(error: BaseException) -> int:
 
 
 def _is_store_damaged(error: StoreError) -> bool:
-    from plumtree_quic.store.sqlite_schema import StoreDamaged  # avoid loading SQLite early
-
     return isinstance(error, StoreDamaged)

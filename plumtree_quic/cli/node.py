@@ -37,6 +37,7 @@ from plumtree_quic.node.node import runtime_of
 from plumtree_quic.pubsub.subscription import Subscription
 from plumtree_quic.system import install_hint
 from plumtree_quic.wire import MAX_TOPIC_BYTES
+lazy from plumtree_quic.runtime.tracing import flush
 
 if TYPE_CHECKING:
     from opentelemetry.sdk.trace import TracerProvider
@@ -135,8 +136,6 @@ def _serve(settings: Settings, stdio: _StdioOptions, maps: tuple[str, ...]) -> N
             asyncio.run(_run(settings, signals, tracer, stdio, maps))
     finally:
         if provider is not None:
-            from plumtree_quic.runtime.tracing import flush
-
             flush(provider)
 
 

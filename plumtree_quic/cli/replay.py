@@ -50,7 +50,6 @@ def replay(
         "topics": topics,
         "since": parse_since(max_age),
         "dry_run": dry_run,
-        "warnings": True,  # a node of 0.9.0 sends none otherwise
     }
     counts: Counter[str] = Counter()
     for result in stream_results(first_socket(state_dir), request):

@@ -34,6 +34,7 @@ from plumtree_quic.sim.scenarios.catalog import (
     run_scenario,
 )
 from plumtree_quic.sim.scenarios.chaos import run_chaos
+lazy from plumtree_quic.sim.scenarios.plots import draw
 
 # Wrapped here to fit 80 columns, because click prints the list as it is.
 _SCENARIO_LIST = "\n".join(
@@ -152,8 +153,6 @@ def sim(
     if run.cluster is None and (pictures is not None or trace is not None):
         print_progress(f"{scenario} creates its own clusters, so there is no trace or cluster plot")
     if pictures is not None:
-        from plumtree_quic.sim.scenarios.plots import draw
-
         for path in draw(Path(pictures), run.cluster, origin_of(run), outcome):
             print_progress(f"wrote {path}")
     if as_json:

@@ -3,6 +3,7 @@
 import os
 
 from plumtree_quic.errors import ConfigError, looks_like_file_contents, quote, redact
+lazy from plumtree_quic.config import PlumtreeConfig, sources
 
 # Default subscription buffer limits, in messages and in bytes. `Node.subscribe` uses the same.
 DEFAULT_BUFFER = 262_144
@@ -12,8 +13,6 @@ DEFAULT_BUFFER_BYTES = 256 << 20
 def resolve_state_dir(state_dir: str | os.PathLike[str] | None) -> str:
     """Return `state_dir` or the configured directory. Raises ConfigError if neither is usable."""
     if state_dir is None:
-        from plumtree_quic.config import PlumtreeConfig, sources  # slow to import
-
         state_dir = sources.read_state_dir(PlumtreeConfig)
     if not state_dir:
         raise ConfigError("no node specified: pass its state directory or set PLUMTREE_STATE_DIR")

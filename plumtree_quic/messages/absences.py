@@ -6,8 +6,6 @@ from typing import NamedTuple
 from plumtree_quic import structs
 from plumtree_quic.ids import MemberKey
 
-ABSENCE_VERSION = (1, 8)
-"""The first wire version with the Absence frame."""
 NAME_BYTES = 8
 # Together, these limits keep an Absence within one frame.
 MAX_POSITIONS = 512

@@ -40,7 +40,7 @@ REPLICA_HANDLERS = re.compile(
 class ImpliedName(str):
     """A default group's `keep:` name, which a record holds as one bit beside its `group:` name.
 
-    It therefore takes no room from other names, and 0.9.0 takes the group for a plain one.
+    It therefore takes no room from other names.
     """
 
     __slots__ = ()

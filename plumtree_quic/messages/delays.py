@@ -7,8 +7,6 @@ DUE_HEADER = "job.due"
 """The Unix time in milliseconds before which no group starts the job."""
 MAX_DELAY_S = 7 * 86_400.0
 """The longest delay, and the longest `retry_for`."""
-DELAYS_SINCE_MINOR = 8
-"""The first minor wire version whose replicas let delayed jobs wait."""
 _MILLISECONDS = re.compile(r"[0-9]{1,15}")
 
 

@@ -85,9 +85,9 @@ class Progress(NamedTuple):
     """Answers a question, up to `last`.
 
     `held` includes `done`, which includes both `dropped` and `dead_lettered`. See `Report` for
-    those. In a claim, `kept` has the messages that a keeper would confirm. It is None before 1.8.
-    In an answer, `retries` has the jobs that sleep until their next attempt, with that Unix time in
-    milliseconds.
+    those. In a claim, `kept` has the messages that a keeper would confirm. It is sent even if it is
+    empty, because 0.10.0 would otherwise use `dropped` in its place. In an answer, `retries` has
+    the jobs that sleep until their next attempt, with that Unix time in milliseconds.
     """
 
     stream: Process

@@ -37,7 +37,7 @@ MAX_DESERTED = 256
 FAILURE_DETECTION_S = 30.0
 _PLAIN_DESERTED = (
     "group %r has lost its last replica, so it misses any messages that this node publishes on its "
-    "topics; to keep them, run its replicas on 0.10.0 or later, without durable=False"
+    "topics; to keep them, run its replicas without durable=False"
 )
 _DURABLE_DESERTED = (
     "durable group %r lost its last replica before this node learned its topics, so this node "

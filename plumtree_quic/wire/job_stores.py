@@ -99,9 +99,9 @@ def pack_answer(answer: Answer) -> bytes:
 
 def read_answer(data: bytes) -> Answer:
     """Decode an answer."""
-    fields = values.unpack_array(data, 8)
-    idle = read_array(fields[8], 1) if fields[8:] else ()
-    awaited = read_array(fields[9], job_stores.MAX_AWAITED_GROUPS) if fields[9:] else ()
+    fields = values.unpack_array(data, 10)
+    idle = read_array(fields[8], 1)
+    awaited = read_array(fields[9], job_stores.MAX_AWAITED_GROUPS)
     return Answer(
         counter=read_integer(fields[0], 1, MAX_SEQ),
         room=read_integer(fields[1], 0, MAX_SEQ),

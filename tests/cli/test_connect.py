@@ -206,9 +206,9 @@ async def test_cluster_mismatch_is_reported_with_both_names(ca, capsys):
 
 async def test_node_that_is_too_old_is_reported_with_the_upgrade_path(ca, capsys):
     async with node_of(ca) as node:
-        change_hello(inside.driver(node), minor=6)
+        change_hello(inside.driver(node), minor=7)
         assert await connect(node.address, *flags(ca)) == 1
-    assert "wire 1.6: upgrade through 0.9.0" in capsys.readouterr().out
+    assert "wire 1.7: upgrade through 0.10.0" in capsys.readouterr().out
 
 
 async def test_unsigned_cluster_passes_with_a_note(ca, capsys):

@@ -90,13 +90,6 @@ async def test_queue_is_bounded_while_the_store_stalls(messages, batch_sizes, di
     await until(lambda: sum(batch_sizes) == COUNT)
 
 
-async def test_node_without_batches_gets_a_call_for_each_ack(messages, batch_sizes, client):
-    client._connection._session.takes_ack_batches = False
-    ack_all(messages)
-    await until(lambda: sum(batch_sizes) == COUNT)
-    assert batch_sizes == [1] * COUNT
-
-
 async def test_awaited_ack_of_a_queued_message_waits_for_the_store(messages, batch_sizes, disk):
     disk.stall()
     ack_all(messages)

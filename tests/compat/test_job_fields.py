@@ -1,4 +1,4 @@
-"""The last release keeps every field of queue groups, and encodings of 0.9.0 still decode."""
+"""The last release keeps every field of queue groups, and stored ones of 0.9.0 still decode."""
 
 import json
 import subprocess
@@ -36,37 +36,6 @@ def decode(encoded):
     return {name: CODECS[name][1](bytes.fromhex(text)) for name, text in encoded.items()}
 
 
-def examples_without_the_fields_of_wire_1_8():
-    def old_progress(rows):
-        return tuple(each._replace(dead_lettered=(), kept=None) for each in rows)
-
-    answer = EXAMPLES["answer"]
-    page = EXAMPLES["page"]
-    ledger, _ = EXAMPLES["ledger"]
-    declaration, _ = EXAMPLES["declared"]
-    shape = attrs.evolve(answer.shape, age=None)
-    return {
-        "offer": attrs.evolve(EXAMPLES["offer"], is_stopping=False),
-        "answer": attrs.evolve(
-            answer,
-            progress=old_progress(answer.progress),
-            shape=shape,
-            idle_s=None,
-            waits_for=(),
-            is_waiting=False,
-            has_more=False,
-        ),
-        "claim": old_progress(EXAMPLES["claim"]),
-        "report": attrs.evolve(EXAMPLES["report"], dead_lettered=()),
-        "page": page._replace(rows=tuple(each._replace(dead_lettered=()) for each in page.rows)),
-        "ledger": (
-            attrs.evolve(ledger, shape=shape, seen_at=0, begins_at=0, is_rolling_out=False),
-            SETS[:2],
-        ),
-        "declared": (declaration, SETS[:6]),
-    }
-
-
 @pytest.mark.slow
 def test_released_decoders_keep_every_field(released, tmp_path):
     output = subprocess.check_output(
@@ -81,7 +50,12 @@ def test_released_decoders_keep_every_field(released, tmp_path):
     assert decode(encoded) == {name: each for name, each in EXAMPLES.items() if name != "record"}
 
 
-def test_encodings_of_0_9_0_lack_only_the_later_fields():
+def test_stored_encodings_of_0_9_0_lack_only_the_later_fields():
     # The golden bytes, as 0.9.0 encoded them again. Its stores hold such ledgers and declarations.
     encoded = json.loads((HERE / "stored-0.9.0-job-fields.json").read_text())
-    assert decode(encoded) == examples_without_the_fields_of_wire_1_8()
+    ledger, _ = EXAMPLES["ledger"]
+    declaration, _ = EXAMPLES["declared"]
+    shape = attrs.evolve(ledger.shape, age=None)
+    ledger = attrs.evolve(ledger, shape=shape, seen_at=0, begins_at=0, is_rolling_out=False)
+    expected = {"ledger": (ledger, SETS[:2]), "declared": (declaration, SETS[:6])}
+    assert decode({name: encoded[name] for name in expected}) == expected

@@ -28,11 +28,6 @@ TOO_FEW = "PlumtreeTooFewKeepers"
 MISSING = "PlumtreePublisherMissing"
 KEEPERS = "/node/keeper"
 SCRAPE_INTERVAL_S = 15
-NEWER_THAN_0_9 = {
-    "plumtree_kept_group_keepers",
-    "plumtree_kept_group_reduced",
-    "plumtree_group_retired",
-}
 # Without this, a store in memory passes for one on disk.
 ON_DISK = {"plumtree_outbox_in_memory"}
 
@@ -167,7 +162,6 @@ async def test_outage_fires_within_two_minutes_until_two_keepers_are_back():
         await asyncio.sleep(90)
         site.expect(False, since=site.now - 45)
     site.check()
-    site.check(without=NEWER_THAN_0_9)
 
 
 @virtual
@@ -197,7 +191,6 @@ async def test_rolling_restart_is_quiet_but_losing_all_keepers_is_not(keeper_cou
         await asyncio.sleep(180)
         site.expect(True, since=site.now - 60)
     site.check()
-    site.check(without=NEWER_THAN_0_9)
 
 
 @virtual
@@ -219,7 +212,7 @@ async def test_reduction_to_one_keeper_is_quiet_until_that_one_stops():
 
 
 @virtual
-async def test_forget_keeper_resolves_the_alert_on_0_9_too():
+async def test_forget_keeper_resolves_the_alert():
     async with running(2) as site:
         site.crash(1)
         due_at = site.now + 120
@@ -229,7 +222,6 @@ async def test_forget_keeper_resolves_the_alert_on_0_9_too():
         await asyncio.sleep(90)
         site.expect(False, since=site.now - 60)
     site.check()
-    site.check(without=NEWER_THAN_0_9)
 
 
 @pytest.mark.parametrize("pause_s", [pytest.param(0, marks=pytest.mark.soak), 400])
@@ -245,7 +237,6 @@ async def test_forget_group_and_an_immediate_stop_are_quiet(pause_s):
         await asyncio.sleep(180)
         site.expect(False, since=0)
     site.check()
-    site.check(without=NEWER_THAN_0_9)
 
 
 @pytest.mark.parametrize("is_forgotten", [False, True])

@@ -37,10 +37,6 @@ class Listener(Losses):
         pass
 
 
-class StoreWithoutReaderNames(MemoryStore):
-    reader_names = None
-
-
 async def ignore(_message):
     pass
 
@@ -76,9 +72,9 @@ def metric(node, name, reason):
     return float(render(node)[0].decode().partition(series)[2].split()[0])
 
 
-@pytest.fixture(params=[False, True], ids=["current publisher", "older publisher"])
-def is_older(request, monkeypatch):
-    """Readers rely on a publisher of 0.9.0 only for the groups that it declares."""
+@pytest.fixture(params=[False, True], ids=["kept", "unkept"])
+def is_unkept(request, monkeypatch):
+    """Readers cannot rely on a publisher that has no room for another undeclared group."""
     if request.param:
         monkeypatch.setattr(Group, "is_kept_by_publisher", lambda *_: False)
     return request.param
@@ -92,15 +88,14 @@ CONSUMERS = {
 }
 
 
-@pytest.mark.parametrize("kind", [None, "on_deliver", "custom store", *CONSUMERS])
+@pytest.mark.parametrize("kind", [None, "on_deliver", *CONSUMERS])
 @virtual
 async def test_gap_alarms_only_with_a_consumer_besides_declared_groups(kind):
     losses = Listener() if kind == "on_deliver" else Losses()
-    store = StoreWithoutReaderNames() if kind == "custom store" else None
     async with (
         cluster(1, config=CONFIG) as net,
         publisher(net) as web,
-        net.node("reader", delegate=losses, store=store) as reader,
+        net.node("reader", delegate=losses) as reader,
     ):
         join_group(reader)
         await reader.ready()
@@ -114,7 +109,7 @@ async def test_gap_alarms_only_with_a_consumer_besides_declared_groups(kind):
 
 
 @virtual
-async def test_gap_alarms_for_an_undeclared_group_only_if_the_publisher_is_older(is_older):
+async def test_gap_alarms_for_an_undeclared_group_only_if_its_jobs_are_not_kept(is_unkept):
     losses = Losses()
     async with (
         cluster(1, config=CONFIG) as net,
@@ -125,7 +120,7 @@ async def test_gap_alarms_for_an_undeclared_group_only_if_the_publisher_is_older
         await reader.ready()
         await miss_three(web, reader)
         await asyncio.sleep(4 * TTL_S)
-        assert losses.counts == ({"tree_ids_missed": 3} if is_older else {})
+        assert losses.counts == ({"tree_ids_missed": 3} if is_unkept else {})
         assert inside.group_stats(reader)[0].handled == 5
 
 
@@ -192,9 +187,7 @@ async def test_late_job_alarms_only_if_its_group_is_undeclared(declares):
 
 @pytest.mark.parametrize("replicas", ["/node/reader", "/node/other"])
 @virtual
-async def test_gap_alarms_once_an_older_publishers_job_is_outside_the_declaration(
-    replicas, is_older
-):
+async def test_gap_alarms_once_an_unkept_job_is_outside_the_declaration(replicas, is_unkept):
     losses = Losses()
     async with (
         cluster(1, config=CONFIG) as net,
@@ -209,7 +202,7 @@ async def test_gap_alarms_once_an_older_publishers_job_is_outside_the_declaratio
             await web.broadcast(b"job", "pay.refunds")
         await miss_three(web, reader)
         await asyncio.sleep(4 * TTL_S)
-        assert losses.counts == ({"tree_ids_missed": 3} if is_older else {})
+        assert losses.counts == ({"tree_ids_missed": 3} if is_unkept else {})
 
 
 @virtual

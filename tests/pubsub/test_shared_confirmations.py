@@ -6,9 +6,8 @@ from collections import Counter
 
 import pytest
 
-from plumtree_quic import NodeClosed, NotCovered, PlumtreeConfig, wire
+from plumtree_quic import NodeClosed, NotCovered, PlumtreeConfig
 from plumtree_quic.messages.broadcast import Chunk, CoverageQuery, Gossip, Repair
-from plumtree_quic.rates import TokenBucket
 from plumtree_quic.testing import cluster
 from tests.rigs.private import filter_frames, virtual
 from tests.rigs.topology import allow_if
@@ -92,28 +91,21 @@ async def test_loop_on_one_receipt_is_paced_instead_of_refused():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("minor", [7, wire.MINOR], ids=["old-reader", "new-reader"])
 @virtual
-async def test_relayed_calls_of_several_publishers_fit_the_readers_quota(minor, monkeypatch):
+async def test_relayed_calls_of_several_publishers_fit_the_readers_quota():
     async with cluster(0) as net:
-        # The publishers have no link to the reader, and only see its record.
+        # The publishers have no link to the reader.
         allow_if(net, lambda *names: "relay" in names)
         nodes = [net.node(name) for name in ("relay", "a", "b", "c", "reader")]
-        _relay, *publishers, reader = nodes
+        _relay, *publishers, _reader = nodes
         for each in nodes:
-            with monkeypatch.context() as patch:
-                patch.setattr(wire, "MINOR", minor if each is reader else wire.MINOR)
-                await each.start()
-                await asyncio.sleep(1)
+            await each.start()
+            await asyncio.sleep(1)
         await asyncio.gather(*map(confirm, publishers))
         await asyncio.sleep(1)
-        queries = record_queries(reader)
         waits = await asyncio.gather(*(confirm_steadily(each, 100, 4) for each in publishers))
-        assert max(map(max, waits)) < (0.2 if minor == 7 else 0.005)
+        assert max(map(max, waits)) < 0.005
         assert not any(each.stats()["frames_throttled"] for each in nodes)
-    if minor == 7:
-        limit = TokenBucket(50, 100)
-        assert all(limit.take(at) for at, _ in queries)
 
 
 @pytest.mark.parametrize(

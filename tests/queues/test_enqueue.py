@@ -20,7 +20,6 @@ from plumtree_quic import (
     NotSent,
     PlumtreeConfig,
     Queue,
-    wire,
 )
 from plumtree_quic.driver.persistence import Persistence
 from plumtree_quic.messages.delays import DUE_HEADER
@@ -350,30 +349,6 @@ async def test_delay_must_end_before_the_certificate_does(monkeypatch):
         await LOCAL.enqueue(api, "job", delay=23 * 3_600)
         with pytest.raises(ConfigError, match="at most 23 hours"):
             await LOCAL.enqueue(api, "job", delay=23 * 3_600 + 10)
-
-
-@virtual
-async def test_only_an_older_worker_of_the_queue_itself_stops_delays(monkeypatch):
-    async def start_older(name, group):
-        node = net.node(name)
-        node.subscriber("charges", lambda _: None, group=group, keepers="/node/keeper")
-        with monkeypatch.context() as patch:
-            patch.setattr(wire, "MINOR", 7)
-            await node.start()
-            await asyncio.sleep(2)
-        return node
-
-    async with shop() as (net, _, api, _):
-        await start_older("audit", "charges")
-        await start_older("billing#other", "other")
-        await CHARGES.enqueue(api, "job", delay=60)
-        old = await start_older("billing#old", "charges")
-        with pytest.raises(NotSent, match="worker billing#old runs an older release"):
-            await CHARGES.enqueue(api, "job", delay=60)
-        await CHARGES.enqueue(api, "job")
-        await old.leave()
-        await asyncio.sleep(1)
-        await CHARGES.enqueue(api, "job", delay=60)
 
 
 @pytest.mark.parametrize("queue", [CHARGES, LOCAL], ids=["keepers", "no keepers"])

@@ -2,18 +2,7 @@
 
 from collections import Counter, defaultdict
 
-from plumtree_quic.driver.auth import quota
 from plumtree_quic.driver.auth.quota import PeerQuota, QuotaAction
-from plumtree_quic.messages.broadcast import Behind, Graft
-from plumtree_quic.messages.keys import KeyReply, KeyRequest
-
-# The limits that release 0.9.0 sets lower, apart from those of coverage frames.
-PREVIOUS_LIMITS = {
-    KeyRequest: (200.0, 2_000.0),
-    KeyReply: (200.0, 2_000.0),
-    Behind: (50.0, 500.0),
-    Graft: (1_000.0, 4_000.0),
-}
 
 
 class QuotaMeter:
@@ -22,7 +11,6 @@ class QuotaMeter:
     def __init__(self, monkeypatch):
         self.received = Counter()
         self.dropped = Counter()
-        self._monkeypatch = monkeypatch
         self._quotas = defaultdict(PeerQuota)
         charge = PeerQuota.charge
 
@@ -38,8 +26,3 @@ class QuotaMeter:
     def charge(self, sender, receiver, frame, now):
         """Charge a frame between components that run without a driver."""
         self._quotas[sender, receiver].charge(frame, now)
-
-    def use_previous_limits(self):
-        """Apply the limits of release 0.9.0 from now on."""
-        for frame_type, limit in PREVIOUS_LIMITS.items():
-            self._monkeypatch.setitem(quota.LIMITS, frame_type, limit)

@@ -25,7 +25,7 @@ ROW = [*STREAM, 5, 2, 0]
 
 def test_fields_have_their_positions_and_round_trip():
     fields = msgpack.unpackb(data := pack_report(REPORT))
-    assert fields[12] == 1 | 256 | 1024 | 2048 | 4096
+    assert fields[12] == 128 | 256 | 1024 | 2048 | 4096
     assert fields[24][0][6] == 2
     assert fields[25:] == [9, [ROW, [*STREAM, 6, 11, 1_750_000_000_000]]]
     assert read_report(data) == REPORT
@@ -33,7 +33,7 @@ def test_fields_have_their_positions_and_round_trip():
 
 def test_replica_without_retries_sends_none_of_them():
     fields = msgpack.unpackb(pack_report(PLAIN))
-    assert (fields[12], len(fields), len(fields[24][0])) == (1 | 256, 25, 6)
+    assert (fields[12], len(fields), len(fields[24][0])) == (128 | 256, 25, 6)
 
 
 @pytest.mark.parametrize(

@@ -3,11 +3,10 @@
 import asyncio
 from pathlib import Path
 
-import attrs
-
 import plumtree_quic
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig
 from plumtree_quic.net.udp import UdpSocket
+lazy from plumtree_quic.node.application import ApplicationStatus
 
 REPLY_S = 60.0
 JOBS = "jobs"
@@ -15,12 +14,8 @@ KEEPERS = "/node/keeper"
 
 
 def protocol(engine, **settings):
-    """Return the config for a packet engine. Older releases have no `engine` setting."""
-    if "engine" in attrs.fields_dict(PlumtreeConfig):
-        return PlumtreeConfig.lan(engine=engine, **settings)
-    if engine != "aioquic":
-        raise SystemExit(f"error: this release of plumtree-quic has no engine {engine}")
-    return PlumtreeConfig.lan(**settings)
+    """Return the config for a packet engine."""
+    return PlumtreeConfig.lan(engine=engine, **settings)
 
 
 class Member:
@@ -35,7 +30,6 @@ class Member:
             for end in (f"/{options['name']}.crt", f"/{options['name']}.key", "/ca.crt")
         )
         config = protocol(options["engine"], linger=options.get("linger", 0.0))
-        # Older releases lack some of these arguments, so pass only those in use.
         extras = {}
         if "instance" in options:
             extras["instance"] = options["instance"]
@@ -115,9 +109,6 @@ class Member:
                 await asyncio.sleep(0)
 
     def pending(self):
-        # Older releases lack this module.
-        from plumtree_quic.node.application import ApplicationStatus
-
         return sum(group.pending for group in ApplicationStatus(self._node).kept_groups())
 
     async def send_many(self, payloads):

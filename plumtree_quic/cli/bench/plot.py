@@ -8,6 +8,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+lazy from matplotlib.figure import Figure
+
 from plumtree_quic import system
 from plumtree_quic.cli.bench.summary import describe_figures, describe_setup
 from plumtree_quic.errors import ConfigError, PlumtreeError, escape
@@ -43,8 +45,6 @@ def check_plot_path(filename: str) -> None:
 
 def draw(result: Mapping[str, Any], filename: str) -> None:
     """Write a picture that can be shared alone: it includes the setup and the warnings."""
-    from matplotlib.figure import Figure
-
     curves = result["curves"]
     panels = 3 if curves["timeline"] else 1
     figure = Figure(figsize=(10, 2 + 2.5 * panels), layout="constrained")

@@ -58,7 +58,7 @@ class AckSender:
             return
         subscription = ack.subscription
         queue = self._queues.get(subscription)
-        if queue is None or not (self.may_queue and subscription.session.takes_ack_batches):
+        if queue is None or not self.may_queue:
             self._send_batch(subscription, [ack])
             return
         ack.is_queued = True

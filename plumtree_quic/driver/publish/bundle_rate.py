@@ -10,8 +10,7 @@ from math import inf
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.rates import SharedRate
 
-# (rate, burst). Peers slow down a publisher above 2,000 per second (driver/auth/quota.py), and
-# those of 0.9.0 drop whatever exceeds that on one link.
+# (rate, burst). Peers slow down a publisher above 2,000 per second (driver/auth/quota.py).
 SHARED_BUNDLES_PER_S = (1_600.0, 10_000.0)
 OWN_BUNDLES_PER_S = (1_900.0, 10_000.0)
 # After this many delays in a row that gained no message, the shared budget is ignored for EXEMPT_S.

@@ -44,7 +44,6 @@ class TreeLink:
         drained_at: when a congested lane last became writable again.
         won_race_at: when the peer last became a parent by offering a faster path.
         avoid_until: until when to ignore such offers, because the peer's pushes were then late.
-        accepts_absences: whether the peer's wire version has the Absence frame.
         repair_cursor: where the last retransmission to the peer ended, as ((origin, epoch), seq).
     """
 
@@ -71,7 +70,6 @@ class TreeLink:
     drained_at: float = -inf
     won_race_at: float = -inf
     avoid_until: float = -inf
-    accepts_absences: bool = False
     repair_cursor: tuple[StreamKey, int] | None = None
     checked_at: float = -inf
 

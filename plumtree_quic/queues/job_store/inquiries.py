@@ -27,11 +27,9 @@ from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.job_stores import (
     MAX_QUESTIONS,
     Inquiry,
-    Progress,
     Question,
 )
 from plumtree_quic.messages.keys import KeyRef
-from plumtree_quic.messages.signed import Range
 from plumtree_quic.queues.job_store.retained import RetainedReader
 from plumtree_quic.queues.protocol.job_store.directory import Directory
 from plumtree_quic.queues.protocol.job_store.ledger import Ledger
@@ -167,7 +165,7 @@ class Inquiries:
                 if may_finish:
                     ledger.on_progress(each)
                 if ledger.host.is_own(stream) and self._declares(job_store, ledger):
-                    ledger.confirm(stream, _kept_of(each))
+                    ledger.confirm(stream, each.kept or ())
                 if each.last < last and (each.held or each.done or each.kept):
                     questions.append(Question(stream, each.last + 1, last))
         group.others.on_claim(job_store, held, asked_at)
@@ -213,8 +211,3 @@ class Inquiries:
         if is_own or self._driver.policy.may_relay(local_id):
             return self._reader.deliverable(stream, lacks_key)
         return Intervals()
-
-
-def _kept_of(claim: Progress) -> tuple[Range, ...]:
-    """A keeper of 0.9.0 does not say what it has, but lists the failures that it knows of."""
-    return claim.dropped if claim.kept is None else claim.kept

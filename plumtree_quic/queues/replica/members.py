@@ -17,7 +17,6 @@ from plumtree_quic.messages.builtin_names import (
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.keys import Audience
 from plumtree_quic.messages.signed import MemberState
-from plumtree_quic.queues.protocol.replica.versions import Advertiser
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.private.release import release_refusal
 
@@ -45,7 +44,7 @@ class GroupMembers:
     is_declared: bool = False
     _advertisers: list[Process] | None = None
     # The replicas of the other durable versions by handler, and those that do not take turns.
-    _versions: dict[str, dict[Process, Advertiser]] = attrs.field(factory=dict)
+    _versions: dict[str, dict[Process, NodeId]] = attrs.field(factory=dict)
     _split_versions: frozenset[str] = frozenset()
     _has_warned: bool = False
     # The results of `may_receive` under `_policy`, and of the certificate checks behind them.
@@ -87,7 +86,7 @@ class GroupMembers:
         replicas = [*self._advertisers, (self._local_key, self._driver.epoch)]
         return sorted(replicas, key=lambda process: process[::-1])
 
-    def other_versions(self) -> Mapping[str, Mapping[Process, Advertiser]]:
+    def other_versions(self) -> Mapping[str, Mapping[Process, NodeId]]:
         """Return the replicas of a durable group's other durable versions, by handler."""
         if self._advertisers is None:
             self._advertisers = self._scan()
@@ -117,8 +116,8 @@ class GroupMembers:
                 handler = handlers[0]
                 is_version = self._is_durable and record.has_handler(keep_name_for(handler))
                 if is_version:
-                    advertiser = Advertiser(member.node_id, takes_turns=record.keeps_jobs)
-                    self._versions.setdefault(handler, {})[member.key, record.epoch] = advertiser
+                    replicas = self._versions.setdefault(handler, {})
+                    replicas[member.key, record.epoch] = member.node_id
                 if not is_version or handler in self._split_versions:
                     others.append(member.node_id)
         split_from = min(others, default=None)

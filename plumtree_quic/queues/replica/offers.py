@@ -177,7 +177,7 @@ class Offers:
         return member is not None and member.is_live and member.epoch == process[1]
 
     def _live_record(self, process: Process) -> Record | None:
-        """Return the record of a job store that is running, and knows this group to be durable."""
+        """Return the record of a job store that is running, and can keep this group's jobs."""
         member = self._driver.members.get(process[0])
         if member is None or not member.is_live or process in self._stopping:
             return None
@@ -185,8 +185,7 @@ class Offers:
         return record if record.epoch == process[1] and self._keeps_group(record) else None
 
     def _keeps_group(self, record: Record) -> bool:
-        is_aware = record.keeps_jobs or not self._description.is_default
-        return is_aware and not record.has_handler(UNKEPT_PREFIX + self._name)
+        return not record.has_handler(UNKEPT_PREFIX + self._name)
 
     def _live_id(self, process: Process) -> NodeId | None:
         record = self._live_record(process)
@@ -218,11 +217,9 @@ class Offers:
 
     def has_outbox(self, process: Process) -> bool:
         """Whether a process is live, offers its jobs as there is room, and lists failed ones."""
-        record = self._live_record(process)
-        is_visible = self._handler not in self._driver.omitted_names
-        return (record is not None and record.keeps_jobs and is_visible) or self.has_declared(
-            process
-        )
+        if self._handler in self._driver.omitted_names:
+            return self.has_declared(process)
+        return self._live_record(process) is not None
 
     def is_declared(self, stream: Process) -> bool:
         """Whether a live publisher or keeper has declared this group for a stream."""

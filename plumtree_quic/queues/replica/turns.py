@@ -14,7 +14,7 @@ import attrs
 
 from plumtree_quic.errors import NotAllowed, PlumtreeError
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages.builtin_names import keep_name_for, turn_name_for
+from plumtree_quic.messages.builtin_names import turn_name_for
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.job_stores import Answer, Shape
 from plumtree_quic.queues.protocol.replica.answers import progress_of
@@ -99,7 +99,7 @@ class Turns:
         ]
         self._update_hold(ahead, now)
         known = (each for each in ahead if each.topics is not None or not each.is_awaited(now))
-        waits_for = tuple(sorted(at.node_id for each in known for at in each.replicas.values()))
+        waits_for = tuple(sorted(at for each in known for at in each.replicas.values()))
         was_waiting = bool(self.waits_for)
         self.waits_for = waits_for
         extra = {"event": "group.turn"}
@@ -138,18 +138,17 @@ class Turns:
                 self._calls[version] = task, chosen
 
     async def _poll(self, version: Version, target: Process) -> None:
-        advertiser = version.replicas[target]
-        name_for = turn_name_for if advertiser.takes_turns else keep_name_for
+        node_id = version.replicas[target]
         while True:
             self._before_exchange()
             sent_at = time.monotonic()
             offer = version.make_offer(target, sent_at)
             request = OutgoingRequest(
-                name_for(version.handler), pack_offer(offer), b"", CALL_TIMEOUT_S
+                turn_name_for(version.handler), pack_offer(offer), b"", CALL_TIMEOUT_S
             )
             is_refused = False
             try:
-                answer = read_answer(await self._requests.request(advertiser.node_id, request))
+                answer = read_answer(await self._requests.request(node_id, request))
             except NotAllowed:
                 version.on_excluded()
             except PlumtreeError:

@@ -7,6 +7,10 @@ from collections.abc import Sequence
 from math import cos, pi, sin
 from pathlib import Path
 
+lazy import matplotlib
+lazy from matplotlib import pyplot
+lazy from matplotlib.collections import LineCollection
+
 from plumtree_quic.ids import member_key
 from plumtree_quic.proto.membership.directory import ring_positions
 from plumtree_quic.sim.cluster import Cluster
@@ -29,8 +33,6 @@ def draw(
     Raises:
         ImportError: matplotlib is not installed.
     """
-    import matplotlib
-
     matplotlib.use("Agg")
     folder.mkdir(parents=True, exist_ok=True)
     paths = [
@@ -53,9 +55,6 @@ def _layout(names: Sequence[str], cluster: Cluster) -> dict[str, tuple[float, fl
 
 
 def _draw_overlay(path: Path, cluster: Cluster, origin: Host | None) -> Path:
-    from matplotlib import pyplot
-    from matplotlib.collections import LineCollection
-
     graph = Graph.from_cluster(cluster)
     positions = _layout(list(graph.links), cluster)
     figure, axes = pyplot.subplots(figsize=(9, 9))
@@ -90,8 +89,6 @@ def _draw_overlay(path: Path, cluster: Cluster, origin: Host | None) -> Path:
 
 
 def _draw_curve(path: Path, title: str, points: Sequence[tuple[float, float]]) -> Path:
-    from matplotlib import pyplot
-
     y_label, _, x_label = title.partition(", by ")
     figure, axes = pyplot.subplots(figsize=(8, 4.5))
     axes.plot([x for x, _ in points], [y for _, y in points], color=_TREE_COLOR, linewidth=1.6)

@@ -50,8 +50,7 @@ def test_record_restores_the_names_of_every_kind_of_group(count):
     assert sorted(record.handlers) == sorted(names)
 
 
-def test_older_nodes_read_the_names_of_plain_groups():
-    """They ignore the fields after the extra names."""
+def test_default_groups_add_only_one_bit_each_to_the_names_of_plain_groups():
     as_default, as_plain = (
         fields_of(record_of(tuple(name for number in range(60) for name in kind(number))))
         for kind in (default, plain)

@@ -11,7 +11,7 @@ from math import inf
 
 import pytest
 
-from plumtree_quic import Message, Node, PlumtreeConfig, Policy, SyncConfig, wire
+from plumtree_quic import Message, Node, PlumtreeConfig, Policy, SyncConfig
 from plumtree_quic.driver.auth.quota import ALL_BUNDLES_PER_S, LIMITS
 from plumtree_quic.driver.auth.sealer import MAX_SINGLE_TOPIC_KEYS
 from plumtree_quic.messages.absences import Absence
@@ -251,8 +251,7 @@ def relay_over_a_congested_link(meter, *, origins, seconds, **settings):
     ids=["defaults", "smallest batch", "shortest timeout"],
 )
 @scenario(IHave, Graft, GraftRefused)
-def test_relay_has_a_congested_link_to_the_previous_release(meter, load):
-    meter.use_previous_limits()
+def test_relay_has_a_congested_link(meter, load):
     relay_over_a_congested_link(meter, **load)
 
 
@@ -310,16 +309,14 @@ async def read_private_topics_through_a_hub(publishers, readers):
 
 @pytest.mark.slow
 @scenario(KeyRequest, KeyReply)
-async def test_thousands_of_keys_cross_a_link_of_the_previous_release(meter, monkeypatch):
-    meter.use_previous_limits()
-    monkeypatch.setattr(pacing, "FAST_KEYS_VERSION", (wire.MAJOR, wire.MINOR + 1))
+async def test_thousands_of_keys_cross_one_link(meter):
     await read_private_topics_through_a_hub(publishers="abcdefgij", readers="hr")
 
 
 @scenario(KeyRequest, KeyReply)
 def test_reader_wants_a_full_keyring_at_once(meter):
     reader, holder = node("reader"), node("holder")
-    pacer = pacing.KeyPacer(lambda _: (wire.MAJOR, wire.MINOR))
+    pacer = pacing.KeyPacer(lambda _: True)
     key_ids = (number.to_bytes(32) for number in range(MAX_KEYRING_BYTES // KEY_OVERHEAD_BYTES))
     requests = (Send(holder, KeyRequest(key("origin"), key_id)) for key_id in key_ids)
     now = 0.0

@@ -69,9 +69,7 @@ def unpenalized(nodes, also=()):
 
 @pytest.mark.parametrize("publisher_count", [1, 4])
 @virtual
-async def test_relayed_publishers_together_stay_within_the_quota_of_the_last_release(
-    publisher_count,
-):
+async def test_relayed_publishers_together_stay_within_one_links_quota(publisher_count):
     names = [f"p{number}" for number in range(publisher_count)]
     pairs = [("relay", name) for name in ("reader", *names)]
     per_s = 4_000 // SCALE // publisher_count

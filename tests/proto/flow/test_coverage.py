@@ -292,34 +292,18 @@ def flood(rig, count, **options):
 
 def test_tree_queries_have_a_higher_limit_and_leave_room_for_flow_control():
     rig = Rig(children=0)
-    assert flood(rig, 5_000) == (query_rates.FAST_QUERIES_PER_S[1], query_rates.REFUSALS_PER_S[1])
+    _, burst = query_rates.FAST_QUERIES_PER_S
+    assert flood(rig, 5_000) == (burst, 5_000 - burst)
     assert replies(rig.query(number=9_999, start_seq=1)) == [("d", ME[:KEY_PREFIX_BYTES], True)]
 
 
-def test_requester_of_the_last_release_gets_no_more_replies_than_it_accepts():
-    rig = Rig(children=0)
-    rig.queries.rates.link_up(node("d"), 7)
-    assert flood(rig, 5_000) == (100, 500)
-
-
-def test_child_of_the_last_release_gets_no_more_queries_than_it_accepts():
-    rig = Rig()
-    rig.queries.rates.link_up(node("a"), 7)
-    children = [child for number in range(200) for child in queried(rig.query(number=number))]
-    assert (children.count("a"), children.count("b")) == (120, 200)
-
-
-@pytest.mark.parametrize(
-    ("arrive", "go"), [("on_member_alive", "on_member_gone"), ("link_up", "link_down")]
-)
-def test_own_queries_are_paced_only_while_a_node_of_the_last_release_remains(arrive, go):
+def test_own_tree_queries_are_not_paced_like_wide_ones():
     rig = Rig(children=0)
     rates = rig.queries.rates
-    getattr(rates, arrive)(node("old"), 7)
-    for _ in range(41):
-        rig.queries.query_range(Tally(1), 1, (1, 1), 1.0, 0.0, wide=False, is_strict=True)
-    assert rates.ready_at(wide=False) == pytest.approx(1 / 45)
-    getattr(rates, go)(node("old"))
+    for wide in (False, True):
+        for _ in range(41):
+            rig.queries.query_range(Tally(1), 1, (1, 1), 1.0, 0.0, wide=wide, is_strict=True)
+    assert rates.ready_at(wide=True) == pytest.approx(1 / 45)
     assert rates.ready_at(wide=False) < 0.0
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from plumtree_quic import GiveUp, PlumtreeConfig
 from plumtree_quic.logs import MAX_LINES, JsonLines, Limit
-from plumtree_quic.messages.signed import Record
+from plumtree_quic.queues.replica.offers import Offers
 from plumtree_quic.testing import cluster
 from plumtree_quic.typed import typed
 from tests.rigs.durable import Shop
@@ -56,7 +56,8 @@ async def test_burst_of_failed_calls(caplog, cents, reason):
 
 @virtual
 async def test_jobs_that_other_work_pushes_out_of_the_backlog(caplog, monkeypatch):
-    monkeypatch.setattr(Record, "keeps_jobs", False)  # like 0.9.0, whose jobs cannot be put off
+    # As if the publisher could not keep undeclared jobs, which therefore cannot be put off.
+    monkeypatch.setattr(Offers, "has_outbox", Offers.has_declared)
     async with cluster(1) as net:
         shop = Shop(net, call_s=2.0, concurrency=1)
         web = await shop.open()

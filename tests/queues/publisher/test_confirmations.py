@@ -12,7 +12,7 @@ from plumtree_quic.queues.job_store.copies import Copies
 from plumtree_quic.queues.publisher import confirmations
 from plumtree_quic.queues.publisher.confirmations import GONE, GONE_S, Confirmations
 from plumtree_quic.testing import cluster
-from plumtree_quic.wire import copies, values
+from plumtree_quic.wire import copies
 from tests.rigs.copies import KEEPER, Vault, record_of
 from tests.rigs.durable import logged, stream_of
 from tests.rigs.private import policy_text, virtual
@@ -66,9 +66,7 @@ async def test_ids_of_an_earlier_process_do_not_stop_a_restarted_publisher():
         assert receipt.id.seq == 1
 
 
-def test_verdict_of_an_older_keeper_claims_no_ids_and_no_missing_jobs():
-    data = values.pack((((1, 2),), (), "reason"))
-    assert copies.read_verdict(data) == Verdict(((1, 2),), (), "reason", highest=0, lacking=())
+def test_verdict_survives_a_round_trip():
     verdict = Verdict(((1, 2),), ((4, 4),), "reason", highest=9, lacking=((6, 7),))
     assert copies.read_verdict(copies.pack_verdict(verdict)) == verdict
 

@@ -7,7 +7,6 @@ import attrs
 import pytest
 
 from plumtree_quic import wire
-from plumtree_quic.queues.protocol.replica.replica import Replica
 from plumtree_quic.testing import cluster
 from tests.pubsub.test_large import stop_before
 from tests.queues.replica.test_durable_joins import drop_later_chunks, private  # noqa: F401
@@ -316,36 +315,6 @@ async def test_keeper_with_a_store_restores_the_jobs_in_order(private):  # noqa:
             await asyncio.sleep(15)
         await asyncio.sleep(45)
         assert (shop.missing, shop.repeats, shop.is_ordered) == ([], 0, True)
-
-
-@virtual
-async def test_spares_are_not_used_while_an_older_replica_may_have_the_jobs(monkeypatch, private):  # noqa: F811
-    async with cluster(1, config=LARGE, policy=private) as net:
-        shop = Shop(net, TOPICS, durable=False)
-        await shop.open(store=None)
-        doomed, older = await shop.add(2)
-        start_report = Replica._start_report
-
-        def start_older_report(replica, *arguments):
-            report = start_report(replica, *arguments)
-            if replica is older.group.replica:
-                bundles = tuple(each for each in report.bundles if not each.is_spare)
-                for name, value in (
-                    ("takes_spares", False),
-                    ("stranded", ()),
-                    ("bundles", bundles),
-                ):
-                    object.__setattr__(report, name, value)  # `finish_report` needs this object
-            return report
-
-        monkeypatch.setattr(Replica, "_start_report", start_older_report)
-        restores = await hold_back_jobs(net, shop, [doomed, older], "key")
-        await shop.add(1)
-        shop.crash(doomed)
-        await asyncio.sleep(12)
-        restores[1]()
-        await asyncio.sleep(15)
-        assert (shop.missing, shop.is_ordered, +shop.losses) == ([], True, {})
 
 
 # With 65 jobs, the old replica runs out of time, and the spares make up for that.

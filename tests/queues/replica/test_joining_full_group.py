@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from plumtree_quic import PlumtreeConfig
-from plumtree_quic.messages.signed import Record
+from plumtree_quic.queues.replica.offers import Offers
 from plumtree_quic.testing import cluster
 from tests.rigs.copies import KEEPER, Disk, Vault
 from tests.rigs.durable import Shop
@@ -43,7 +43,8 @@ async def assert_all_run(shop, gate):
 @pytest.mark.parametrize("keepers", [KEEPER, "/node/typo"])
 @virtual
 async def test_jobs_that_arrive_before_a_keepers_greeting_stay_with_it(keepers, monkeypatch):
-    monkeypatch.setattr(Record, "keeps_jobs", False)  # like 0.9.0, whose jobs cannot be put off
+    # As if the publisher could not keep undeclared jobs, which therefore cannot be put off.
+    monkeypatch.setattr(Offers, "has_outbox", Offers.has_declared)
     async with cluster(0) as net:
         vault = await Vault(net, **KEYLESS).open_all("a")
         gate = await add_blocked_worker(vault)

@@ -7,7 +7,6 @@ import pytest
 
 from plumtree_quic import GiveUp, MemoryStore, PlumtreeConfig, wire
 from plumtree_quic.messages.groups import ForwardedBundle
-from plumtree_quic.messages.signed import Record
 from plumtree_quic.queues.protocol.replica import answers
 from plumtree_quic.queues.replica import offers
 from plumtree_quic.security.signatures import SignatureKind
@@ -213,18 +212,3 @@ async def test_full_backlog_leaves_new_work_in_the_outbox(replicas):
         assert (shop.missing, shop.repeats, +shop.losses) == ([], 0, {})
         assert shop.is_ordered
         assert kept(web).pending == 0
-
-
-@virtual
-async def test_work_is_not_left_to_an_older_publisher_that_declares_only_another_group(monkeypatch):
-    monkeypatch.setattr(Record, "keeps_jobs", False)  # like 0.9.0
-    async with cluster(1) as net:
-        shop = Shop(net, call_s=10)
-        web = await shop.open()
-        web.keep_for("other", topics="other", replicas="/node/other")
-        (worker,) = await shop.add(
-            1, node_options={"config": PlumtreeConfig.lan(group_max_messages=20)}
-        )
-        await shop.publish(30)
-        await asyncio.sleep(1)
-        assert worker.group.stats().dropped["overflow"] == 10

@@ -17,7 +17,7 @@ from plumtree_quic.net.engine import (
 from plumtree_quic.net.engine.aioquic import congestion
 from plumtree_quic.net.engine.aioquic.engine import AioquicEngine
 from plumtree_quic.net.engine.aioquic.handshake import Handshake
-from plumtree_quic.net.engine.aioquic.tls import ALPN, ALPN_INSPECT, ALPN_OBSOLETE
+from plumtree_quic.net.engine.aioquic.tls import ALPN, ALPN_INSPECT
 from plumtree_quic.security.pki.credentials import Credentials
 
 
@@ -62,7 +62,7 @@ def _create(select_engine: SelectEngine | None, **kwargs: Any) -> AioquicEngine:
 def _configuration(
     credentials: Credentials, settings: EngineSettings, *, is_client: bool
 ) -> QuicConfiguration:
-    protocols = [ALPN, ALPN_INSPECT, ALPN_OBSOLETE]
+    protocols = [ALPN, ALPN_INSPECT]
     if is_client:
         protocols.remove(ALPN if settings.inspect_only else ALPN_INSPECT)
     return QuicConfiguration(

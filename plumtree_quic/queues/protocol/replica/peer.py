@@ -130,11 +130,6 @@ class PeerReplica:
         return () if self.latest is None else self.latest.stranded
 
     @property
-    def takes_spares(self) -> bool:
-        """See `Report`."""
-        return self.latest is not None and self.latest.takes_spares
-
-    @property
     def takes_retries(self) -> bool:
         """See `Report`."""
         return self.latest is not None and self.latest.takes_retries

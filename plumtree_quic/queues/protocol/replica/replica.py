@@ -1104,9 +1104,7 @@ class Replica:
             peer.is_silent = True
             others = self.active_peers()
             self.backlog.restore_declined()
-            # A replica without spares does not say which messages it has yet to forward.
-            is_known = all(each.takes_spares for each in others if each.latest)
-            if is_known and (peer.stranded or self.spares):
+            if peer.stranded or self.spares:
                 self._take_over_stranded(process, peer, others, now)
             # Job stores, and a replica that has left, report their own losses.
             if not (self._is_durable or self._members.has_left(process)):
@@ -1358,7 +1356,6 @@ class Replica:
             is_waiting=bool(self.backlog.declined),
             defers_readiness=peer.horizon.defers_readiness,
             stop_rank=self._handover.stop_rank,
-            takes_spares=True,
             stranded=peer.own_stranded,
             # Without room here, the job store sends nothing and would never lift them.
             barriers=self._assigner.barriers.to_pass_on(barriers) if has_room else (),

@@ -74,7 +74,7 @@ class Spares:
 def offer(peer: PeerReplica, backlog: Backlog, arrivals: Arrivals) -> None:
     """Update what is stranded for a joining replica, and queue its spares."""
     stranded: SeqSets[Process] = SeqSets()
-    in_transit = arrivals.in_transit() if peer.takes_spares and peer.horizon.barriers else []
+    in_transit = arrivals.in_transit() if peer.latest is not None and peer.horizon.barriers else []
     for each in sorted(in_transit, key=attrgetter("stream", "first")):
         stream, first, last = each[:3]
         has_jobs = each.parcel is None or each.parcel.entries

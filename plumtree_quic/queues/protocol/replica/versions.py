@@ -5,7 +5,7 @@ replica polls one replica of every such version, as a job store would, and follo
 
 1. Wait for a version that is working. If neither works, the one with the oldest process has the
    turn. If both do, after a partition or a stall, the one with more replicas has it, or else the
-   newer one. A replica of 0.9.0 never waits, so its version always has the turn.
+   newer one.
 2. A waiting version keeps its backlog as usual, and removes the jobs that the working one finishes.
 3. The oldest replica of the working version forwards the jobs that the other lacks. So does each
    replica of a version that is stopping.
@@ -40,14 +40,6 @@ POLL_INTERVAL_S = 0.25
 STOPPING_POLL_INTERVAL_S = 0.05
 # How long a new replica waits for a first answer, or for the next page of the backlog.
 PATIENCE_S = 10.0
-
-
-@attrs.frozen
-class Advertiser:
-    """A live replica of another version. One of 0.9.0 does not `take_turns`."""
-
-    node_id: NodeId
-    takes_turns: bool
 
 
 @attrs.define(eq=False, repr=False)
@@ -91,7 +83,7 @@ class Version:
     _replica: Replica
     _members: ReplicaContext
     _progress_at: float
-    replicas: Mapping[Process, Advertiser] = attrs.field(factory=dict)
+    replicas: Mapping[Process, NodeId] = attrs.field(factory=dict)
     topics: PatternTree[bool] | None = None
     shares_topic: bool = True
     has_all_topics: bool = False
@@ -104,7 +96,7 @@ class Version:
     # The messages that it has finished, which have been looked up in the backlog.
     _examined: SeqSets[Process] = attrs.field(factory=SeqSets)
 
-    def set_replicas(self, replicas: Mapping[Process, Advertiser]) -> None:
+    def set_replicas(self, replicas: Mapping[Process, NodeId]) -> None:
         """Set its live replicas. There is at least one."""
         self.replicas = replicas
         self._working.intersection_update(replicas)
@@ -113,19 +105,12 @@ class Version:
 
     # --- turns ------------------------------------------------------------------------------------
 
-    @property
-    def takes_turns(self) -> bool:
-        """Whether any of its replicas waits for other versions, and can be polled."""
-        return any(each.takes_turns for each in self.replicas.values())
-
     def has_turn(self, own: tuple[Process, ...], now: float, *, is_working: bool) -> bool:
         """Whether it goes before the version of the `own` replicas, which `is_working` or not."""
         if not self.shares_topic:
             return False
         if self.topics is None and (is_working or self.is_awaited(now)):
             return not is_working
-        if not all(each.takes_turns for each in self.replicas.values()):
-            return True
         if self.is_working != is_working:
             return self.is_working
         is_older = min(each[::-1] for each in self.replicas) < min(each[::-1] for each in own)
@@ -148,19 +133,16 @@ class Version:
     # --- calls ------------------------------------------------------------------------------------
 
     def choose(self) -> Process | None:
-        """Return the replica to call, if there is anything left to learn."""
-        if not self.shares_topic or not (self.takes_turns or self.topics is None):
+        """Return the replica to call, unless the versions do not take turns."""
+        if not self.shares_topic:
             return None
-        can_poll = self.takes_turns
-        candidates = (key for key, each in self.replicas.items() if each.takes_turns == can_poll)
         return min(
-            candidates,
+            self.replicas,
             key=lambda key: (self._failed_at.get(key, -inf), key in self._leaving, key[::-1]),
         )
 
     def make_offer(self, target: Process, now: float) -> Offer:
         """Return the next call."""
-        advertiser = self.replicas[target]
         if self.topics is None:
             return Offer(receiver_epoch=target[1], is_greeting=True)
         if (visit := self._visit) is None or visit.target != target:
@@ -172,7 +154,7 @@ class Version:
         return Offer(
             receiver_epoch=target[1],
             questions=tuple(islice(visit.questions, MAX_QUESTIONS)),
-            bundles=tuple(visit.forwarder.pop_page(backlog, advertiser.node_id, now)),
+            bundles=tuple(visit.forwarder.pop_page(backlog, self.replicas[target], now)),
         )
 
     def _begin_pass(self, visit: _Visit, now: float) -> None:
@@ -264,11 +246,11 @@ class Version:
         visit.lacking = visit.lacking_in_pass
         is_oldest = replica.process == min(replica.alive(), key=lambda each: each[::-1])
         is_sender = replica.is_group_stopping or (is_oldest and replica.is_working)
-        if is_sender and visit.lacking and (advertiser := self.replicas.get(visit.target)):
+        if is_sender and visit.lacking and (node_id := self.replicas.get(visit.target)):
             # Gossip has had time to deliver those from before this version was first seen.
             is_urgent = replica.is_leaving or visit.forwarded_at == -inf
             arrived_by = visit.surveyed_at - (0.0 if is_urgent else FORWARD_DELAY_S)
-            visit.forwarder.request(replica.backlog, advertiser.node_id, arrived_by, now)
+            visit.forwarder.request(replica.backlog, node_id, arrived_by, now)
 
     def on_failure(self, target: Process, now: float) -> None:
         """Note that a call has failed."""
@@ -301,8 +283,6 @@ class Version:
         """Whether it handles or reports a job, if this replica's version stops without it."""
         if self.topics is None or not self.may_handle(entry.topic):
             return False
-        if not self.takes_turns:
-            return True  # it has worked all along
         if (visit := self._visit) is None or not visit.is_staying:
             return False
         is_held = not visit.held.missing(entry.stream, [(entry.seq, entry.seq)])
@@ -310,7 +290,7 @@ class Version:
 
     def needs_more_time(self, unkept: set[Process], now: float) -> bool:
         """Whether this replica should stay, for the sake of the jobs in the `unkept` streams."""
-        if not (self.shares_topic and self.takes_turns):
+        if not self.shares_topic:
             return False
         if (visit := self._visit) is None:
             return bool(unkept) and not self._failed_at

@@ -21,8 +21,8 @@ def core_with(seqs):
     return me
 
 
-def on_return(me, now, **link):
-    effects = me.link_up(BACK, now, **{"epoch": 2, "accepts_absences": True, **link})
+def on_return(me, now, epoch=2):
+    effects = me.link_up(BACK, now, epoch=epoch)
     sent = [each.message for each in effects if type(each) is Send]
     return [each.positions for each in sent if type(each) is Absence]
 
@@ -44,9 +44,8 @@ def test_member_is_new_after_an_hour():
     assert on_return(stopped(), 5.0 + MAX_ABSENCE_S) == []
 
 
-def test_only_a_later_process_that_knows_the_frame_gets_it():
+def test_only_a_later_process_gets_it():
     assert on_return(stopped(), 10.0, epoch=1) == []
-    assert on_return(stopped(), 10.0, accepts_absences=False) == []
 
 
 def test_oldest_absence_is_forgotten_at_the_limit():

@@ -354,7 +354,6 @@ REPORT = Report(
     dead_lettered=((STREAM, ((2, 3),)),),
     barriers=((STREAM, 4),),
     stop_rank=2,
-    takes_spares=True,
     stranded=ROWS,
     borrows=True,
     is_overloaded=True,
