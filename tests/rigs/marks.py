@@ -38,9 +38,12 @@ def matrix(*, ci, indirect=(), **dimensions):
     return pytest.mark.parametrize(tuple(dimensions), sweep(combinations, ci=ci), indirect=indirect)
 
 
-def group_kinds(*kinds):
-    """Return a mark that runs a test with only these values of the `group_kind` fixture."""
-    return pytest.mark.parametrize("group_kind", kinds, indirect=True)
+def group_kinds(*kinds, soak=()):
+    """Return a mark that runs a test with only these values of the `group_kind` fixture.
+
+    The sweeps also run it with those in `soak`.
+    """
+    return pytest.mark.parametrize("group_kind", sweep([*kinds, *soak], ci=kinds), indirect=True)
 
 
 def _marked(value, mark):

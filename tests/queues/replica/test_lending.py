@@ -11,7 +11,7 @@ from plumtree_quic.queues.replica import group as group_module
 from plumtree_quic.testing import cluster
 from tests.rigs.copies import Vault
 from tests.rigs.durable import Shop, kept, number_of
-from tests.rigs.marks import group_kinds
+from tests.rigs.marks import group_kinds, matrix, sweep
 from tests.rigs.private import policy_text, take_all, virtual
 from tests.rigs.workers import Worker, publish, sleeps, start
 
@@ -42,7 +42,7 @@ def reports(monkeypatch):
     return sent
 
 
-@pytest.mark.parametrize("count", [2, 5, 32])
+@pytest.mark.parametrize("count", sweep([2, 5, 32], ci=[2, 5]))
 @virtual
 async def test_batch_of_long_jobs_gives_each_replica_one(count):
     async with cluster(1) as net:
@@ -122,7 +122,10 @@ async def test_jobs_with_keys_stay_on_their_owner(reports):
         hung.gate.set()
 
 
-@pytest.mark.parametrize(("job_count", "is_lent"), [(40, False), (1_000, True)])
+@pytest.mark.parametrize(
+    ("job_count", "is_lent"),
+    sweep([(40, False), (400, True), (1_000, True)], ci=[(40, False), (400, True)]),
+)
 @virtual
 async def test_short_calls_lead_to_loans_only_once_jobs_have_waited_long(job_count, is_lent):
     async with cluster(1) as net:
@@ -166,7 +169,12 @@ async def test_replica_stops_borrowing_after_three_failures_until_a_job_succeeds
         hung.gate.set()
 
 
-@pytest.mark.parametrize("error", [ConnectionError, GiveUp])
+@matrix(
+    error=[ConnectionError, GiveUp],
+    group_kind=["plain", "default"],
+    ci=[(ConnectionError, "plain"), (GiveUp, "default")],
+    indirect=["group_kind"],
+)
 @virtual
 async def test_failing_replica_borrows_single_jobs_with_backoff_until_it_recovers(error):
     failed_at = []
@@ -251,7 +259,12 @@ async def test_large_private_jobs_are_lent(tmp_path):
         hung.gate.set()
 
 
-@pytest.mark.parametrize("joins_late", [False, True])
+@matrix(
+    joins_late=[False, True],
+    group_kind=["plain", "default"],
+    ci=[(False, "default"), (True, "plain")],
+    indirect=["group_kind"],
+)
 @virtual
 async def test_reports_to_a_non_reader_hide_the_load_until_it_may_read(
     joins_late, tmp_path, reports

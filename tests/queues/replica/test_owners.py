@@ -10,7 +10,7 @@ from plumtree_quic import PlumtreeConfig
 from plumtree_quic.testing import cluster
 from tests.pubsub.test_large import stop_before
 from tests.rigs import inside
-from tests.rigs.marks import group_kinds
+from tests.rigs.marks import group_kinds, matrix
 from tests.rigs.private import policy_text, quiet_config, read_rule, virtual
 from tests.rigs.workers import one_key, publish, sleeps, start
 
@@ -115,8 +115,18 @@ async def test_declined_messages_are_reported_when_their_holder_crashes(tmp_path
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("topic", ["orders", "pay.eu"])
-@pytest.mark.parametrize("reason", ["validate", "max_message_size"])
+@matrix(
+    topic=["orders", "pay.eu"],
+    reason=["validate", "max_message_size"],
+    group_kind=["plain", "default"],
+    ci=[
+        ("orders", "validate", "plain"),
+        ("pay.eu", "max_message_size", "plain"),
+        ("orders", "max_message_size", "default"),
+        ("pay.eu", "validate", "default"),
+    ],
+    indirect=["group_kind"],
+)
 @virtual
 async def test_message_that_its_owner_rejects_goes_to_the_next_replica(tmp_path, topic, reason):
     (policy := tmp_path / "policy").write_text(policy_text("w"))
@@ -140,8 +150,20 @@ async def test_message_that_its_owner_rejects_goes_to_the_next_replica(tmp_path,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("order", ["unordered", "fifo"])
-@pytest.mark.parametrize("delay_s", [0.3, 0.9, 1.5])
+@matrix(
+    order=["unordered", "fifo"],
+    delay_s=[0.3, 0.9, 1.5],
+    group_kind=["plain", "default"],
+    ci=[
+        ("unordered", 0.3, "plain"),
+        ("fifo", 0.3, "plain"),
+        ("fifo", 0.9, "plain"),
+        ("unordered", 0.9, "default"),
+        ("unordered", 1.5, "plain"),
+        ("fifo", 1.5, "default"),
+    ],
+    indirect=["group_kind"],
+)
 @virtual
 async def test_large_message_in_transit_is_handed_over(order, delay_s):
     async with cluster(1, config=LARGE) as net:
@@ -264,8 +286,18 @@ async def test_documented_way_to_change_the_key_handles_each_message_once():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_seen_backlog", [False, True])
-@pytest.mark.parametrize("holder_crashes", [False, True])
+@matrix(
+    has_seen_backlog=[False, True],
+    holder_crashes=[False, True],
+    group_kind=["plain", "default"],
+    ci=[
+        (False, False, "plain"),
+        (True, True, "plain"),
+        (False, True, "default"),
+        (True, False, "default"),
+    ],
+    indirect=["group_kind"],
+)
 @virtual
 async def test_running_replica_that_becomes_a_reader_waits_for_the_backlog(
     tmp_path, has_seen_backlog, holder_crashes, group_kind
@@ -430,8 +462,18 @@ async def test_backlog_of_the_last_reader_is_reported_once_if_a_non_reader_stays
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_seen_backlog", [False, True])
-@pytest.mark.parametrize("is_restored", [False, True])
+@matrix(
+    has_seen_backlog=[False, True],
+    is_restored=[False, True],
+    group_kind=["plain", "default"],
+    ci=[
+        (False, False, "plain"),
+        (True, True, "plain"),
+        (False, True, "default"),
+        (True, False, "default"),
+    ],
+    indirect=["group_kind"],
+)
 @virtual
 async def test_holder_that_loses_read_keeps_its_backlog_and_delays_no_other_replica(
     tmp_path, has_seen_backlog, is_restored, group_kind

@@ -8,7 +8,7 @@ import pytest
 from plumtree_quic import GiveUp, PlumtreeConfig, SyncConfig
 from plumtree_quic.testing import cluster
 from tests.rigs.durable import kept
-from tests.rigs.marks import group_kinds
+from tests.rigs.marks import group_kinds, matrix
 from tests.rigs.private import filter_frames, take_all, virtual
 from tests.rigs.workers import Losses, one_key, publish, sleeps, start
 
@@ -72,7 +72,12 @@ async def test_message_that_waits_for_a_retry_moves_at_once_and_keeps_its_turn()
         assert (other.handled, owner.losses) == (sent, {})
 
 
-@pytest.mark.parametrize("call_s", [6.5, 8.0, 9.0])
+@matrix(
+    call_s=[6.5, 8.0, 9.0],
+    group_kind=["plain", "default"],
+    ci=[(6.5, "default"), (8.0, "plain"), (9.0, "plain")],
+    indirect=["group_kind"],
+)
 @virtual
 async def test_call_that_finishes_in_time_runs_once(call_s):
     async with cluster(1) as net:
@@ -217,8 +222,13 @@ async def test_replica_that_has_left_does_not_report_what_the_others_handle(is_r
         assert (sorted(handled), first.losses) == (sent, {})
 
 
-@pytest.mark.parametrize("old_count", [1, 2])
-@pytest.mark.parametrize("is_successor_gone", [False, True])
+@matrix(
+    old_count=[1, 2],
+    is_successor_gone=[False, True],
+    group_kind=["plain", "default"],
+    ci=[(1, False, "plain"), (2, True, "plain"), (1, True, "default"), (2, False, "default")],
+    indirect=["group_kind"],
+)
 @virtual
 async def test_last_replicas_that_have_left_do_not_report_what_a_successor_handles(
     old_count, is_successor_gone
@@ -293,6 +303,7 @@ async def test_leaving_replica_keeps_retrying_what_the_other_has_declined():
         assert (able.handled, able.losses) == (sent, {})
 
 
+@group_kinds("plain", soak=["default"])
 @virtual
 async def test_leave_does_not_resend_the_results_that_a_slow_replica_has_fragmented():
     async with cluster(1) as net:

@@ -10,7 +10,7 @@ from plumtree_quic import MemoryStore
 from plumtree_quic.messages.groups import Mark, Suspicion
 from plumtree_quic.queues.protocol.replica.isolation import MAX_PAUSE_S
 from plumtree_quic.testing import cluster
-from tests.rigs.marks import group_kinds
+from tests.rigs.marks import group_kinds, matrix
 from tests.rigs.private import payloads, quiet_config, take_all, virtual
 from tests.rigs.workers import Worker
 
@@ -79,10 +79,21 @@ class Plant:
             await asyncio.sleep(1)
 
 
-@pytest.mark.parametrize("topic", ["orders", "mails"])
-@pytest.mark.parametrize(("count", "seconds"), [(15, 20), (2, 1_000)])
+@matrix(
+    topic=["orders", "mails"],
+    suspects=[(15, 20), (2, 1_000)],
+    group_kind=["plain", "default"],
+    ci=[
+        ("orders", (15, 20), "plain"),
+        ("mails", (15, 20), "default"),
+        ("orders", (2, 1_000), "default"),
+        ("mails", (2, 1_000), "plain"),
+    ],
+    indirect=["group_kind"],
+)
 @virtual
-async def test_suspects_delay_other_jobs_within_the_limit(count, seconds, topic):
+async def test_suspects_delay_other_jobs_within_the_limit(suspects, topic):
+    count, seconds = suspects
     async with cluster(1, config=quiet_config()) as net:
         plant = Plant(net, concurrency=4)
         worker = await plant.add()
@@ -132,8 +143,20 @@ async def test_keeper_blames_a_suspect_only_if_it_ran_alone():
         assert await take_all(plant.letters, 5) == []
 
 
-@pytest.mark.parametrize("company", ["none", "earlier", "later", "later and finished"])
-@pytest.mark.parametrize("topic", ["orders", "mails"])
+@matrix(
+    company=["none", "earlier", "later", "later and finished"],
+    topic=["orders", "mails"],
+    group_kind=["plain", "default"],
+    ci=[
+        ("none", "orders", "plain"),
+        ("earlier", "mails", "plain"),
+        ("earlier", "orders", "default"),
+        ("later", "orders", "plain"),
+        ("later", "mails", "default"),
+        ("later and finished", "mails", "plain"),
+    ],
+    indirect=["group_kind"],
+)
 @virtual
 async def test_suspect_is_announced_as_alone_only_while_it_is(company, topic):
     async with cluster(1, config=quiet_config()) as net:
@@ -154,7 +177,12 @@ async def test_suspect_is_announced_as_alone_only_while_it_is(company, topic):
         assert payloads(letters) == ([b"suspect 1000"] if is_alone else [])
 
 
-@pytest.mark.parametrize("concurrency", [1, 20])
+@matrix(
+    concurrency=[1, 20],
+    group_kind=["plain", "default"],
+    ci=[(1, "default"), (20, "plain")],
+    indirect=["group_kind"],
+)
 @virtual
 async def test_poison_that_outlasts_a_pause_is_found_among_long_jobs(concurrency):
     async with cluster(1, config=quiet_config()) as net:
