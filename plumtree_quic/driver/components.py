@@ -10,7 +10,6 @@ from plumtree_quic.driver.context import DriverContext
 from plumtree_quic.driver.dialer import Dialer
 from plumtree_quic.driver.direct.piece_receiver import PieceReceiver
 from plumtree_quic.driver.member_sync import MemberSync
-from plumtree_quic.driver.members import Members
 from plumtree_quic.driver.partial_bundles import PartialBundles
 from plumtree_quic.driver.persistence import Persistence
 from plumtree_quic.driver.private.key_client import KeyClient
@@ -33,7 +32,6 @@ class Components(DriverContext, Protocol):
     keyring: Keyring
     keys: Keys
     member_sync: MemberSync
-    members: Members
     partial_bundles: PartialBundles
     persistence: Persistence
     piece_receiver: PieceReceiver
