@@ -19,6 +19,9 @@ from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
+lazy import ctypes
+lazy import subprocess
+lazy import tempfile
 
 _IS_LINUX = sys.platform == "linux"
 _IS_MACOS = sys.platform == "darwin"
@@ -60,8 +63,6 @@ def socket_address(path: Path) -> Iterator[str]:
         finally:
             os.close(fd)
     else:
-        import tempfile  # slow to import
-
         with tempfile.TemporaryDirectory(dir="/tmp") as private_dir:  # $TMPDIR may be too long
             alias = Path(private_dir, "alias")
             alias.symlink_to(path.absolute().parent)
@@ -300,8 +301,6 @@ def is_in_ram(path: str) -> bool:
 
 def is_clock_synchronized() -> bool | None:
     """Return whether the kernel reports the clock as synchronized (NTP), or None if unknown."""
-    import ctypes
-
     timex = ctypes.create_string_buffer(512)  # modes = 0 makes the call read-only
     try:
         if getattr(ctypes.CDLL(None), "ntp_adjtime" if _IS_MACOS else "adjtimex")(timex) < 0:
@@ -366,8 +365,6 @@ def memory_map() -> str:
 
 def process_state(pid: int) -> str:
     """Return a process's Linux-style state, such as "T" (stopped), or "" if it is unknown."""
-    import subprocess
-
     try:
         if _IS_LINUX:
             # The command name, which precedes the state, may contain any character.

@@ -5,6 +5,7 @@ asyncio is imported on first use, because a blocking client loads this module wi
 
 from collections.abc import Awaitable, Callable
 from typing import cast
+lazy import asyncio
 
 from plumtree_quic.api.message import Message
 from plumtree_quic.concurrency.canceler import Canceler
@@ -31,8 +32,6 @@ def with_timeout(
     """
     if timeout_s is None:
         return function
-    import asyncio
-
     text = f"the call did not finish within its timeout of {timeout_s:g} s"
 
     async def call(message: Message) -> None:

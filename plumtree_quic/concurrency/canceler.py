@@ -3,6 +3,8 @@
 asyncio is imported on first use, because a blocking client loads this module without needing it.
 """
 
+lazy import asyncio
+
 
 class Canceler:
     """Cancels the task that created it, and again every `repeat_s` seconds until `close`.
@@ -12,8 +14,6 @@ class Canceler:
     """
 
     def __init__(self, *, repeat_s: float) -> None:
-        import asyncio
-
         task = asyncio.current_task()
         assert task is not None
         self.count = 0

@@ -9,6 +9,7 @@ import inspect
 import logging
 from contextvars import Context
 from types import CodeType, FunctionType
+lazy import difflib
 
 from plumtree_quic.api.delegate import Delegate
 from plumtree_quic.api.failures import Failures
@@ -203,8 +204,6 @@ def _suggest_callback(name: str) -> str | None:
 
     Returns "" if `name` starts with on_ but resembles no callback, and None if it is not a typo.
     """
-    import difflib
-
     methods = {_normalize(method): method for method in _DELEGATE_METHODS}
     matches = difflib.get_close_matches(_normalize(name), methods, n=1, cutoff=_TYPO_SIMILARITY)
     if matches and matches[0][0] == _normalize(name)[0]:

@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.hazmat.primitives.serialization import pkcs12
 from cryptography.utils import CryptographyDeprecationWarning
+lazy from cryptography.hazmat.primitives.serialization import pkcs7  # it loads `email`
 
 from plumtree_quic import structs
 from plumtree_quic.errors import CredentialsError, escape
@@ -416,9 +417,6 @@ def _parse_block(block: _Block, name: str, password: bytes | None) -> Sequence[x
         entries = [store.cert, *store.additional_certs]
         ders = [to_der(item.certificate) for item in entries if item is not None]
     elif block.label == "PKCS7" or _value_prefix(block.content).startswith(_PKCS7_SIGNED_DATA_OID):
-        # Imported lazily: it is rarely needed and loads the `email` package.
-        from cryptography.hazmat.primitives.serialization import pkcs7
-
         with filtered_warnings("ignore"):  # Windows writes the certificates unsorted
             ders = [to_der(item) for item in pkcs7.load_der_pkcs7_certificates(block.content)]
     elif block.label.startswith("TRUSTED"):
