@@ -1,7 +1,9 @@
-"""Warns about a store whose overrides, such as encryption, do not cover its outbox."""
+"""Detects a store whose overrides, such as encryption, do not cover its outbox."""
 
 import logging
+from inspect import getattr_static
 
+from plumtree_quic.errors import ConfigError
 from plumtree_quic.store.contract import MessageStore
 
 logger = logging.getLogger("plumtree_quic")
@@ -11,6 +13,18 @@ _COUNTERPARTS = (
     ("put_key", "put_outbox_value", "the keys of private topics"),
     ("put", "put_outbox_row", "messages"),
 )
+
+
+def check_wrapper(store: MessageStore) -> None:
+    """Raise ConfigError if `__getattr__` would lead the outbox around a wrapper's own method."""
+    for method, counterpart, data in _COUNTERPARTS:
+        is_forwarded = getattr_static(store, counterpart, None) is None
+        if store.durable and is_forwarded and _overrides_only(store, method, counterpart):
+            raise ConfigError(
+                f"the store {type(store).__name__} defines {method} but not {counterpart}, so the "
+                f"outbox would write {data} directly to the store that it wraps; define "
+                f"{counterpart} too, for example to encrypt them"
+            )
 
 
 def warn_if_bypassed(store: MessageStore) -> None:

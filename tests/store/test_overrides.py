@@ -2,8 +2,9 @@
 
 import pytest
 
-from plumtree_quic import MemoryStore, SqliteStore
+from plumtree_quic import ConfigError, MemoryStore, SqliteStore
 from plumtree_quic.store.overrides import warn_if_bypassed
+from tests.rigs import nodes
 from tests.rigs.durable import logged
 from tests.rigs.private import policy_text
 from tests.rigs.site import Site
@@ -47,6 +48,17 @@ def test_only_bypassed_overrides_are_reported(tmp_path, caplog, make_store, meth
     warn_if_bypassed(make_store(tmp_path / "messages.db"))
     warnings = [each.partition(",")[0] for each in logged(caplog, "store.bypassed")]
     assert warnings == [f"Custom overrides {method}" for method in methods]
+
+
+@pytest.mark.parametrize(
+    ("method", "counterpart"), [("put", "put_outbox_row"), ("put_key", "put_outbox_value")]
+)
+def test_wrapper_is_refused_until_it_covers_the_outbox(pki, tmp_path, method, counterpart):
+    path = tmp_path / "messages.db"
+    with pytest.raises(ConfigError, match=f"defines {method} but not {counterpart}"):
+        nodes.node(pki, store=overriding(Wrapper, method)(path))
+    nodes.node(pki, store=overriding(Wrapper, method, counterpart)(path))
+    nodes.node(pki, store=overriding(SqliteStore, method)(path))
 
 
 async def test_node_warns_once_it_uses_its_outbox(tmp_path, caplog):
