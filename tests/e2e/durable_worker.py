@@ -1,6 +1,6 @@
 """The publisher or a replica of a durable queue group (tests/e2e/test_durable_groups.py).
 
-    python -m tests.e2e.durable_worker publisher FOLDER NAME
+    python -m tests.e2e.durable_worker publisher FOLDER NAME RATE
     python -m tests.e2e.durable_worker replica FOLDER NAME SEED
 
 Each prints its address once it is ready. Each line on the publisher's input starts or stops its
@@ -19,7 +19,6 @@ from plumtree_quic import Node, PlumtreeConfig, QuicConfig, SqliteStore
 from tests.soak.chaos_worker import open_stdin
 
 TOPIC = "charges"
-RATE = 500
 # Messages that are published together share a signature. One at a time, they would keep the four
 # processes busy on most of two cores, which leaves nothing for recovery on a shared machine.
 BURST = 10
@@ -44,7 +43,7 @@ def open_record(path):
     return lambda payload: os.write(descriptor, payload + b"\n")
 
 
-def run_publisher(folder, name):
+def run_publisher(folder, name, rate):
     # The limits are raised so that nothing expires, however slow the machine is.
     store = SqliteStore(folder / "messages.db", retention_s=3_600, messages_max=1_000_000)
     node = make_node(folder, "web", store=store)
@@ -61,7 +60,7 @@ def run_publisher(folder, name):
         async with asyncio.TaskGroup() as tasks:
             stop = tasks.create_task(commands.readline())
             for sent in itertools.count(step=BURST):
-                await asyncio.sleep(started_at + sent / RATE - time.monotonic())
+                await asyncio.sleep(started_at + sent / int(rate) - time.monotonic())
                 if stop.done():
                     break
                 for _ in range(BURST):

@@ -12,17 +12,16 @@ from pathlib import Path
 import pytest
 
 from tests.e2e import durable_worker
-from tests.e2e.durable_worker import RATE, TOPIC
+from tests.e2e.durable_worker import TOPIC
 from tests.rigs.marks import sweep
 from tests.rigs.site import ALLOW_ALL, Site
 from tests.rigs.waiting import WAIT_S
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
-REPLICAS = 3
-# The publisher pauses above this backlog. Otherwise replicas that get too little CPU for the full
-# rate would never catch up.
-MAX_BACKLOG = 4 * RATE
+# The publisher pauses above a backlog of this many seconds' messages. Otherwise replicas that get
+# too little CPU for the full rate would never catch up.
+MAX_BACKLOG_S = 4
 # Each poll reads all records, so polling faster would take CPU from the processes under test.
 POLL_INTERVAL_S = 0.25
 POLICY = f"""
@@ -39,8 +38,10 @@ topics = ["{TOPIC}"]
 class Shop:
     """One publisher with a store, and replicas without one. No other node holds a message."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, replica_count, rate):
         self._folder = folder
+        self._replica_count = replica_count
+        self._rate = rate
         self._numbers = itertools.count()
         self._processes = []
         self._seed = None
@@ -66,7 +67,7 @@ class Shop:
         return line.decode().strip()
 
     async def start_publisher(self):
-        self.publisher = await self._start("publisher")
+        self.publisher = await self._start("publisher", str(self._rate))
         self._is_publishing = False
         self._seed = await self._read_line(self.publisher)
 
@@ -78,7 +79,9 @@ class Shop:
                 await self._read_line(self.publisher)
 
     async def start_replicas(self):
-        self.replicas = [await self._start("replica", self._seed) for _ in range(REPLICAS)]
+        self.replicas = [
+            await self._start("replica", self._seed) for _ in range(self._replica_count)
+        ]
 
     async def wait_until_ready(self):
         for each in self.replicas:
@@ -114,18 +117,18 @@ class Shop:
     def logs(self):
         return "".join(f"{each.name}:\n{each.read_text()}" for each in self._folder.glob("*.log"))
 
-    async def until(self, condition, max_backlog=MAX_BACKLOG):
-        """Wait for `condition`, and publish while the backlog is below `max_backlog`."""
+    async def until(self, condition, max_backlog_s=MAX_BACKLOG_S):
+        """Wait for `condition`, and publish while the backlog is below `max_backlog_s`."""
         deadline = time.monotonic() + WAIT_S
         while not condition():
-            await self.set_publishing(len(self.lost()) < max_backlog)
+            await self.set_publishing(len(self.lost()) < max_backlog_s * self._rate)
             assert time.monotonic() < deadline, f"{len(self.lost())} unhandled\n{self.logs()}"
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def accept_more(self):
         """Wait until the publisher has accepted another second's worth of messages."""
-        target = len(self.accepted()) + RATE
-        await self.until(lambda: len(self.accepted()) >= target, max_backlog=inf)
+        target = len(self.accepted()) + self._rate
+        await self.until(lambda: len(self.accepted()) >= target, max_backlog_s=inf)
 
     async def handle_some(self):
         before = len(self.calls())
@@ -134,20 +137,23 @@ class Shop:
     async def handle_new(self):
         """Wait until the replicas have handled a second's worth of new messages."""
         old = self.accepted()
-        await self.until(lambda: len(set(self.calls()) - old) >= RATE)
+        await self.until(lambda: len(set(self.calls()) - old) >= self._rate)
 
 
 @pytest.fixture
-async def shop(tmp_path):
+async def shop(tmp_path, replica_count, rate):
     Site(tmp_path, "web", "billing").policy.write_text(POLICY)
-    shop = Shop(tmp_path)
+    shop = Shop(tmp_path, replica_count, rate)
     try:
         yield shop
     finally:
         await shop.close()
 
 
-@pytest.mark.parametrize("outages", sweep([3, 5], ci=[3]))
+@pytest.mark.parametrize(
+    ("outages", "replica_count", "rate"),
+    sweep([(3, 2, 50), (3, 3, 500), (5, 3, 500)], ci=[(3, 2, 50)]),
+)
 async def test_no_accepted_message_is_lost_when_all_replicas_and_the_publisher_are_killed(
     shop, outages
 ):
@@ -171,7 +177,7 @@ async def test_no_accepted_message_is_lost_when_all_replicas_and_the_publisher_a
             await shop.handle_new()
 
     await shop.set_publishing(False)
-    await shop.until(lambda: not shop.lost(), max_backlog=0)
+    await shop.until(lambda: not shop.lost(), max_backlog_s=0)
     await shop.kill(shop.publisher, *shop.replicas)
 
     accepted = shop.accepted()

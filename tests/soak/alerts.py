@@ -86,6 +86,8 @@ REPLICAS = (
     Replica("web", is_stateful=True),
     Replica("web"),
 )
+# The smallest shop that has each role, and both kinds of replacement.
+FEWEST_REPLICAS = (Replica("billing"), Replica("audit", is_stateful=True), Replica("web"))
 
 
 @attrs.define
@@ -220,8 +222,8 @@ async def is_ready(pod):
         return False
 
 
-async def update_services(shop, rounds):
-    for replica in REPLICAS:
+async def update_services(shop, replicas, rounds):
+    for replica in replicas:
         await shop.add(replica)
     await asyncio.sleep(STEP_S)
     for _ in range(rounds):
@@ -305,7 +307,9 @@ async def check(shop, query, period):
     return problems
 
 
-async def run(*, rounds=1, rate=50.0, phases=PHASES, controls=(), report=lambda text: None):
+async def run(
+    *, rounds=1, rate=50.0, phases=PHASES, replicas=REPLICAS, controls=(), report=lambda text: None
+):
     """Run the update, and return the problems."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
@@ -314,7 +318,7 @@ async def run(*, rounds=1, rate=50.0, phases=PHASES, controls=(), report=lambda 
         try:
             async with prometheus(folder, shop.targets_file, rules=RULES, host=HOST) as server:
                 if "services" in phases:
-                    await update_services(shop, rounds)
+                    await update_services(shop, replicas, rounds)
                 if "keepers" in phases and rounds:
                     await update_keepers(shop, rounds, server.query)
                 await apply_controls(shop, controls)
