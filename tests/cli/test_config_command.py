@@ -1056,7 +1056,7 @@ def test_private_topics_fail_the_check_without_signatures(capsys):
 def test_strict_check_fails_on_a_warning(capsys, monkeypatch, severity, code):
     # Real findings would depend on this host's socket buffers and clock.
     findings = [Finding("policy", severity, "text")]
-    monkeypatch.setattr("plumtree_quic.cli.preflight.run_checks", lambda *_: iter(findings))
+    monkeypatch.setattr("plumtree_quic.cli.config.run_checks", lambda *_: iter(findings))
     assert run(["config", "check", "--strict", "--json"]) == code
     assert json.loads(capsys.readouterr().out)["ok"] == (code == 0)
     assert run(["config", "check"]) == 0

@@ -7,6 +7,7 @@ import pytest
 
 from plumtree_quic import GiveUp, MemoryStore, PlumtreeConfig, wire
 from plumtree_quic.messages.groups import ForwardedBundle
+from plumtree_quic.pubsub.broadcaster import _Broadcast
 from plumtree_quic.queues.protocol.replica import answers
 from plumtree_quic.queues.replica import offers
 from plumtree_quic.security.signatures import SignatureKind
@@ -40,7 +41,7 @@ def bundle_of(node, first, count=1, *, age_s=0, kind=SignatureKind.BUNDLE):
 
 async def publish_retry(node, payload, topic):
     headers = wire.pack_headers({"replay.group": "billing"})
-    await node._runtime.broadcaster._send((payload,), topic, b"", headers, None, None, None)
+    await node._runtime.broadcaster._send(_Broadcast((payload,), topic, b"", headers))
 
 
 async def fail_once(worker, message):
