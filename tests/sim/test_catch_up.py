@@ -8,6 +8,7 @@ from plumtree_quic.driver.auth import quota
 from plumtree_quic.proto.broadcast.sync import pull
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import NetworkConditions
+from tests.rigs.marks import matrix
 
 pytestmark = pytest.mark.slow
 
@@ -79,8 +80,11 @@ def set_page_cost(monkeypatch, cost_s):
     )
 
 
-@pytest.mark.parametrize("kind", ["pause", "partition", "restart"])
-@pytest.mark.parametrize("preset", PRESETS)
+@matrix(
+    preset=PRESETS,
+    kind=["pause", "partition", "restart"],
+    ci=[("lan", "pause"), ("default", "partition"), ("wan", "restart"), ("large_cluster", "pause")],
+)
 def test_pauses_end_in_time(monkeypatch, preset, kind):
     set_page_cost(monkeypatch, 0.01)
     config = PRESETS[preset]

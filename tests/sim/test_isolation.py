@@ -11,7 +11,7 @@ from plumtree_quic.proto.flow.window import INITIAL_BYTES
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import LAN_CONDITIONS
 from tests.rigs.load_generator import LoadGenerator
-from tests.rigs.marks import sweep
+from tests.rigs.marks import scaled, sweep
 
 pytestmark = pytest.mark.slow
 
@@ -102,8 +102,9 @@ def test_member_that_never_confirms_holds_a_bounded_amount_of_memory():
     assert publisher.last_wait_s == 0.0
 
 
-def test_frozen_relay_delays_only_its_subtree_until_grafts_repair_it():
-    cluster, hosts, publisher = start(2.0, count=40, rate=16)
+@scaled("nodes", ci=22, soak=40)
+def test_frozen_relay_delays_only_its_subtree_until_grafts_repair_it(nodes):
+    cluster, hosts, publisher = start(2.0, count=nodes, rate=16)
     by_id = {host.id: host for host in hosts}
 
     def subtree(host):

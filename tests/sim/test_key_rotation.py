@@ -3,9 +3,11 @@
 import pytest
 
 from plumtree_quic.sim.scenarios.catalog import SCENARIOS, ScenarioRun, run_scenario
+from tests.rigs.marks import scaled
 
 
 @pytest.mark.slow
-def test_new_key_reaches_readers_without_a_link_to_its_origin():
-    outcome = run_scenario(SCENARIOS["rotation"], ScenarioRun(nodes=100, seed=1))
+@scaled("nodes", ci=40, soak=100)
+def test_new_key_reaches_readers_without_a_link_to_its_origin(nodes):
+    outcome = run_scenario(SCENARIOS["rotation"], ScenarioRun(nodes=nodes, seed=1))
     assert outcome.passed, outcome

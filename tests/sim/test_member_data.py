@@ -56,7 +56,10 @@ def count_records(cluster):
 
 @pytest.mark.parametrize(
     ("nodes", "config"),
-    rest_slow([(3, PlumtreeConfig()), (30, PlumtreeConfig.lan()), (60, PlumtreeConfig())]),
+    [
+        *rest_slow([(3, PlumtreeConfig()), (30, PlumtreeConfig.lan())]),
+        pytest.param(60, PlumtreeConfig(), marks=pytest.mark.soak),
+    ],
 )
 def test_occasional_changes_reach_all_members_within_a_second(metadata_of, nodes, config):
     cluster = Cluster(config=config, seed=1)

@@ -21,6 +21,7 @@ from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.host import Host
 from tests.rigs.load_generator import LoadGenerator
+from tests.rigs.marks import matrix
 
 pytestmark = pytest.mark.slow
 
@@ -105,10 +106,12 @@ def test_redundancy_is_low_at_full_speed_with_a_core_per_node():
     assert measure_redundancy(1, cores=NODES, seconds=0.5) <= 0.05
 
 
-@pytest.mark.parametrize("pauses", PAUSES)
-def test_redundancy_is_bounded_at_full_speed_on_two_cores(pauses):
+@matrix(
+    pauses=PAUSES, seconds=[1.0, 3.0], ci=[("none", 1.0), ("together", 3.0), ("independent", 1.0)]
+)
+def test_redundancy_is_bounded_at_full_speed_on_two_cores(pauses, seconds):
     # The worst of 20 seeds reaches 0.11. Flooding would reach 6.
-    assert measure_redundancy(1, pauses) <= 0.12
+    assert measure_redundancy(1, pauses, seconds=seconds) <= 0.12
 
 
 def test_node_does_not_graft_a_bundle_that_arrived_during_its_own_pause():

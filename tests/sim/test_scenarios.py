@@ -15,7 +15,7 @@ from plumtree_quic.sim.scenarios.catalog import (
     ScenarioRun,
     run_scenario,
 )
-from tests.rigs.marks import rest_slow
+from tests.rigs.marks import rest_slow, scaled
 
 
 def metrics(outcome):
@@ -53,9 +53,10 @@ def test_crash_scenario_delivers_everything_to_the_survivors():
 
 
 @pytest.mark.slow
-def test_large_cluster_preset_delivers_within_a_second_after_most_nodes_crash():
+@scaled("nodes", ci=35, soak=100)
+def test_large_cluster_preset_delivers_within_a_second_after_most_nodes_crash(nodes):
     """With this seed, the links between the survivors still connect them all."""
-    run = ScenarioRun(nodes=100, seed=1, preset="large_cluster", fraction=0.8)
+    run = ScenarioRun(nodes=nodes, seed=1, preset="large_cluster", fraction=0.8)
     outcome = run_scenario(SCENARIOS["crash"], run)
     assert outcome.passed, outcome
 

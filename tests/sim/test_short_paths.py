@@ -7,7 +7,9 @@ import pytest
 from plumtree_quic import PlumtreeConfig
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import NetworkConditions
+from plumtree_quic.sim.scenarios import rolling
 from plumtree_quic.sim.scenarios.catalog import SCENARIOS, ScenarioRun, run_scenario
+from tests.rigs.marks import scaled
 
 pytestmark = pytest.mark.slow
 
@@ -78,6 +80,8 @@ def test_late_joiners_in_another_zone_attach_to_its_bridge():
     assert set(cluster.journal.cross_zone_copies(first_index)) == {1}
 
 
-def test_trees_are_as_fast_after_a_rolling_update():
-    outcome = run_scenario(SCENARIOS["rolling"], ScenarioRun(nodes=20, seed=1))
+@scaled(("nodes", "publishers"), ci=(18, 2), soak=(20, 5))
+def test_trees_are_as_fast_after_a_rolling_update(monkeypatch, nodes, publishers):
+    monkeypatch.setattr(rolling, "PUBLISHERS", publishers)
+    outcome = run_scenario(SCENARIOS["rolling"], ScenarioRun(nodes=nodes, seed=1))
     assert outcome.passed, outcome
