@@ -15,7 +15,7 @@ from plumtree_quic.errors import StoreError
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.messages.absences import SavedBacklogs
 from plumtree_quic.store.contract import BOOKMARK_NAME, MessageStore
-from plumtree_quic.store.interest import Interest
+lazy from plumtree_quic.store.interest import Interest
 
 logger = logging.getLogger("plumtree_quic")
 

@@ -9,9 +9,9 @@ import attrs
 from plumtree_quic.config.patterns import count_segments
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.store.contract import MessageStore
-from plumtree_quic.store.interest import Interest
 from plumtree_quic.store.names import split_key
-from plumtree_quic.store.overdue import MAX_OVERDUE_S
+lazy from plumtree_quic.store.interest import Interest
+lazy from plumtree_quic.store.overdue import MAX_OVERDUE_S
 
 # Health depends only on the oldest message, so later ones need not all be tracked.
 MAX_TRACKED = 100_000
