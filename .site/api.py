@@ -113,9 +113,9 @@ TYPES = {
     "WhenFull": "Literal['wait', 'disconnect', 'drop_oldest', 'drop_newest']",
     "KeyFunction": "Callable[[Message], str | bytes]",
     "OnGap": "Callable[[], object]",
-    "_F": "Callable[[Request], bytes]",
-    "_S": "Callable[[Message], object]",
-    "_N": "Node",
+    "F": "Callable[[Request], bytes]",
+    "S": "Callable[[Message], object]",
+    "N": "Node",
     "_Member": "Node | BlockingNode",
     "_MemberRef": "Node | NodeId | str",
     "PolicyRef": "Policy | str | os.PathLike[str] | None",
@@ -307,8 +307,8 @@ def _field(obj: griffe.Attribute) -> str:
 
 
 def _type(annotation: object) -> str:
-    text = str(annotation).replace('"', "").split(" | Callable[[_")[0]
-    text = re.sub(r"\b_T\b", "T", text)
+    # A method that also works as a decorator is shown in its plain form.
+    text = re.sub(r" \| Callable\[\[([FS])\], \1\]$", "", str(annotation).replace('"', ""))
     return re.sub(r"\b_?[A-Z]\w*\b", lambda found: TYPES.get(found[0], found[0]), text)
 
 
