@@ -11,3 +11,5 @@ from tests.rigs.marks import scaled
 def test_new_key_reaches_readers_without_a_link_to_its_origin(nodes):
     outcome = run_scenario(SCENARIOS["rotation"], ScenarioRun(nodes=nodes, seed=1))
     assert outcome.passed, outcome
+    values = {each.label: each.value for each in outcome.metrics}
+    assert values["keys granted by the publisher"] < values["readers"]
