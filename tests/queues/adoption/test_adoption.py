@@ -11,6 +11,7 @@ from plumtree_quic import GiveUp
 from plumtree_quic.queues.adoption import transfer
 from tests.rigs.durable import kept, logged, number_of
 from tests.rigs.instances import ADOPTED_S, instances, stop
+from tests.rigs.marks import matrix, sweep
 from tests.rigs.private import policy_text, virtual
 
 pytestmark = pytest.mark.slow
@@ -45,8 +46,11 @@ def assert_handled_once(shop):
     assert (shop.missing, shop.repeats, +shop.losses) == ([], 0, {})
 
 
-@pytest.mark.parametrize("adopter_topics", ["orders", "other", None])
-@pytest.mark.parametrize("topics", ["orders", None], ids=["declared", "undeclared"])
+@matrix(
+    adopter_topics=["orders", "other", None],
+    topics=["orders", None],
+    ci=[("orders", "orders"), ("other", None), (None, "orders"), (None, None)],
+)
 @virtual
 async def test_instance_that_has_never_published_adopts(tmp_path, topics, adopter_topics):
     async with instances(tmp_path) as shop:
@@ -104,7 +108,10 @@ async def test_finished_jobs_stay_finished_on_both_sides(tmp_path, topics, monke
         assert [each.redelivered for each in shop.replicas[0].started] == [True] * 4
 
 
-@pytest.mark.parametrize(("topics", "away_s"), [("orders", 0), (None, 0), (None, EXPIRED_S)])
+@pytest.mark.parametrize(
+    ("topics", "away_s"),
+    sweep([("orders", 0), (None, 0), (None, EXPIRED_S)], ci=[("orders", 0), (None, EXPIRED_S)]),
+)
 @virtual
 async def test_returning_sibling_neither_reports_nor_finishes_adopted_work(
     tmp_path, topics, away_s
@@ -367,8 +374,9 @@ async def test_corrupt_declaration_is_reported_until_the_group_is_declared(tmp_p
         assert problems(web) == ""
 
 
-@pytest.mark.parametrize("topics", ["orders", None], ids=["declared", "undeclared"])
-def test_no_job_is_lost_whichever_write_is_the_last(tmp_path, monkeypatch, topics):
+# In CI, a declared group takes the odd writes, and an undeclared one the even writes.
+@matrix(topics=["orders", None], first_write=[1, 2], ci=[("orders", 1), (None, 2)])
+def test_no_job_is_lost_whichever_write_is_the_last(tmp_path, monkeypatch, topics, first_write):
     monkeypatch.setattr(transfer, "BATCH_MESSAGES", 2)
 
     @virtual
@@ -406,8 +414,8 @@ def test_no_job_is_lost_whichever_write_is_the_last(tmp_path, monkeypatch, topic
             assert_handled_once(shop)
 
     finished = []
-    for write_count in itertools.count(1):
+    for write_count in itertools.count(first_write, 2):
         attempt(tmp_path / str(write_count), write_count)
         if finished:
             break
-    assert write_count > 8
+    assert write_count > 9

@@ -19,6 +19,7 @@ from tests.queues.job_store.test_history import (
 )
 from tests.rigs.durable import logged, number_of, problems
 from tests.rigs.instances import ADOPTED_S, Disk, stop
+from tests.rigs.marks import matrix
 from tests.rigs.private import virtual
 
 pytestmark = pytest.mark.slow
@@ -74,8 +75,7 @@ async def test_count_omits_other_topics_and_known_results(tmp_path, caplog, topi
         assert counts(caplog, LEFT) == [8]
 
 
-@pytest.mark.parametrize("name", ["web#1", "web#renamed"])
-@pytest.mark.parametrize("replica_count", [1, 3])
+@matrix(name=["web#1", "web#renamed"], replica_count=[1, 3], ci=[("web#1", 3), ("web#renamed", 1)])
 @virtual
 async def test_publisher_that_returns_in_time_causes_no_warning(
     tmp_path, caplog, name, replica_count
@@ -189,9 +189,17 @@ async def finish_backlog(shop):
     await asyncio.sleep(2)
 
 
-@pytest.mark.parametrize("replica_count", [1, 3])
-@pytest.mark.parametrize("end", ["stop", "crash"])
-@pytest.mark.parametrize("kind", ["declared", "in memory"])
+@matrix(
+    replica_count=[1, 3],
+    end=["stop", "crash"],
+    kind=["declared", "in memory"],
+    ci=[
+        (1, "stop", "declared"),
+        (3, "crash", "declared"),
+        (1, "crash", "in memory"),
+        (3, "stop", "in memory"),
+    ],
+)
 @virtual
 async def test_last_replica_warns_of_jobs_that_will_run_again(
     tmp_path, caplog, kind, end, replica_count
@@ -231,8 +239,11 @@ async def test_undeclared_jobs_run_again_only_from_a_store(tmp_path, caplog, has
         assert len(logged(caplog, UNSAVED)) == has_store
 
 
-@pytest.mark.parametrize("replica_count", [1, 3])
-@pytest.mark.parametrize("keeper", ["restart", "new name", "adopter", "named"])
+@matrix(
+    replica_count=[1, 3],
+    keeper=["restart", "new name", "adopter", "named"],
+    ci=[(3, "restart"), (1, "new name"), (1, "adopter"), (3, "named")],
+)
 @virtual
 async def test_results_that_a_keeper_has_learned_cause_no_warning(
     tmp_path, caplog, keeper, replica_count

@@ -37,6 +37,7 @@ from plumtree_quic.wire.job_stores import pack_claim
 from tests.rigs import inside
 from tests.rigs.copies import DECLARATION, KEEPER, Disk, Vault, call, epoch_of, record_of
 from tests.rigs.durable import kept, logged, number_of, problems, stream_of
+from tests.rigs.marks import matrix
 from tests.rigs.private import drop_keys, filter_frames, policy_text, quiet_config, virtual
 
 pytestmark = pytest.mark.slow
@@ -625,8 +626,7 @@ async def test_topics_that_changed_without_publishers_close_no_job():
 MISTAKE = {"topics": "orders:node/web", "publishers": None}
 
 
-@pytest.mark.parametrize("has_replica", [False, True])
-@pytest.mark.parametrize("age_s", [1, 400])
+@matrix(has_replica=[False, True], age_s=[1, 400], ci=[(False, 400), (True, 1)])
 @virtual
 async def test_corrected_keeper_closes_no_job_that_it_saw_under_other_topics(age_s, has_replica):
     async with cluster(0) as net:

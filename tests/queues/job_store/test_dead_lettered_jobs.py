@@ -9,6 +9,7 @@ from tests.rigs.copies import KEEPER, Disk
 from tests.rigs.durable import number_of, problems, refusal
 from tests.rigs.failures import SETTLED_S, failing, listed
 from tests.rigs.instances import stop
+from tests.rigs.marks import matrix, scaled
 from tests.rigs.private import policy_text, virtual
 
 pytestmark = pytest.mark.slow
@@ -38,8 +39,11 @@ def declare(shop):
     shop.web.keep_for("g", topics="orders", replicas="/node/billing")
 
 
-@pytest.mark.parametrize("reader", [None, {}, {"group": "audit", "durable": False}])
-@pytest.mark.parametrize("declares", [False, True])
+@matrix(
+    reader=[None, {}, {"group": "audit", "durable": False}],
+    declares=[False, True],
+    ci=[(None, False), ({}, True), ({"group": "audit", "durable": False}, False)],
+)
 @virtual
 async def test_job_stays_listed_without_a_durable_reader(reader, declares):
     async with failing(dead_letter=LETTERS) as shop:
@@ -152,19 +156,19 @@ async def test_letter_does_not_wait_for_a_group_that_may_not_read_it(tmp_path):
         assert await listed(shop.web) == [0]
 
 
-@pytest.mark.parametrize("workers", [1, 3])
-@pytest.mark.parametrize("reader", [{}, {"group": "audit"}])
+@matrix(workers=[1, 3], reader=[{}, {"group": "audit"}], ci=[(1, {}), (3, {"group": "audit"})])
+@scaled("room", ci=15, soak=50)
 @virtual
-async def test_dead_lettered_jobs_never_fill_a_declared_outbox(reader, workers):
+async def test_dead_lettered_jobs_never_fill_a_declared_outbox(reader, workers, room):
     async with failing(dead_letter=LETTERS) as shop:
-        await shop.begin(workers, store=Disk(messages_max=50))
+        await shop.begin(workers, store=Disk(messages_max=room))
         declare(shop)
         _, letters = await read_letters(shop, **reader)
-        await shop.fail(150, interval_s=0.1)
+        await shop.fail(3 * room, interval_s=0.1)
         await asyncio.sleep(120)
-        assert sorted(letters) == list(range(150))
-        assert await listed(shop.web) == ([] if reader else list(range(100, 150)))
-        assert shop.losses == ({} if reader else {"kept_dropped": 100})
+        assert sorted(letters) == list(range(3 * room))
+        assert await listed(shop.web) == ([] if reader else list(range(2 * room, 3 * room)))
+        assert shop.losses == ({} if reader else {"kept_dropped": 2 * room})
 
 
 @virtual
@@ -203,23 +207,24 @@ async def test_confirmed_job_outlives_its_unread_letter_and_its_publisher():
 
 
 @pytest.mark.parametrize("has_reader", [False, True])
+@scaled("room", ci=15, soak=50)
 @virtual
-async def test_dead_lettered_jobs_never_fill_the_keepers(has_reader):
+async def test_dead_lettered_jobs_never_fill_the_keepers(has_reader, room):
     async with failing(dead_letter=LETTERS, keepers=KEEPER) as shop:
-        await shop.open_all(messages_max=50)
+        await shop.open_all(messages_max=room)
         await shop.add(2)
         if has_reader:
             await read_letters(shop, group="audit")
-        for _ in range(150):
+        for _ in range(3 * room):
             await shop.confirm(1, copies=3)
             await asyncio.sleep(0.1)
         await asyncio.sleep(120)
         assert shop.counts("refused") == shop.counts("uncopied") == [0] * 3
         lists = [await listed(each) for each in shop.keepers.values()]
-        assert lists == [[] if has_reader else list(range(100, 150))] * 3
+        assert lists == [[] if has_reader else list(range(2 * room, 3 * room))] * 3
         assert await listed(shop.web) == []
         assert shop.losses.keys() == (set() if has_reader else {"kept_dropped"})
-        assert has_reader or 100 <= shop.losses["kept_dropped"] <= 300
+        assert has_reader or 2 * room <= shop.losses["kept_dropped"] <= 6 * room
 
 
 @pytest.mark.parametrize("has_new_disk", [False, True])
