@@ -1,4 +1,4 @@
-"""The driver as its upper components see it: those that combine the work of several others."""
+"""The driver's interface for the components that depend on other components."""
 
 from typing import Protocol
 
@@ -21,7 +21,7 @@ from plumtree_quic.security.private.keyring import Keyring
 
 
 class Components(DriverContext, Protocol):
-    """Adds the lower components. `DriverContext` cannot name them, because they import it."""
+    """Adds the components that others use. `DriverContext` cannot name them, because they import it."""
 
     admission: Admission
     dead_letter_keys: DeadLetterKeys

@@ -43,7 +43,7 @@ from plumtree_quic.runtime.state import NodeState
 from plumtree_quic.security.policy import Policy
 
 if TYPE_CHECKING:
-    from plumtree_quic.pubsub.outbox import RoomLimit, RoomWait
+    from plumtree_quic.pubsub.outbox import CapacityLimit, CapacityWait
     from plumtree_quic.runtime.tracing import Spans
 
 OnSequenced = Callable[[int, int], None]
@@ -120,8 +120,8 @@ class Broadcaster:
     _spans: "Spans | None"  # None if tracing is off
     join_buffer: JoinBuffer | None = None
     after_send: Callable[[], Awaitable[None]] | None = None
-    outbox_limit: "RoomLimit | None" = None
-    outbox_wait: "RoomWait | None" = None
+    outbox_limit: "CapacityLimit | None" = None
+    outbox_wait: "CapacityWait | None" = None
     reject_reason: str = ""
     stall: PublishStall = attrs.field(factory=PublishStall)
     yielder: Yielder = attrs.field(factory=Yielder)
@@ -130,7 +130,7 @@ class Broadcaster:
     _policy: Policy | None = None
     # The thread in which a broadcast last found the node's event loop running.
     _thread_id: int = 0
-    # See `RoomWait.must_wait`.
+    # See `CapacityWait.must_wait`.
     _tickets: Iterator[int] = attrs.field(factory=itertools.count)
     publisher: Publisher = attrs.field(init=False)
     _provenance: ProvenanceLog = attrs.field(init=False)
@@ -486,7 +486,7 @@ class Broadcaster:
         raise NodeClosed(text)
 
 
-async def _send_admitted(limit: "RoomLimit", send: _Send, call: _Broadcast) -> Receipt:
+async def _send_admitted(limit: "CapacityLimit", send: _Send, call: _Broadcast) -> Receipt:
     with limit.reserve(call.topic, call.payloads, call.headers, call.on_sequenced) as on_queued:
         call.on_sequenced = on_queued
         return await send(call)

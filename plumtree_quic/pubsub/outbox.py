@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager
 from typing import Protocol
 
 
-class RoomLimit(Protocol):
+class CapacityLimit(Protocol):
     """Rejects the jobs of declared groups that do not fit."""
 
     def reserve(
@@ -21,7 +21,7 @@ class RoomLimit(Protocol):
         """Hold room while a broadcast runs, or raise. Yields a wrapper of `on_sequenced`."""
 
 
-class RoomWait(Protocol):
+class CapacityWait(Protocol):
     """Holds back the jobs of other durable groups. `is_active` is False if no topic must wait."""
 
     is_active: bool

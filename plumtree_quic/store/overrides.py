@@ -16,10 +16,10 @@ _COUNTERPARTS = (
 
 
 def check_wrapper(store: MessageStore) -> None:
-    """Raise ConfigError if `__getattr__` would lead the outbox around a wrapper's own method."""
+    """Raise ConfigError if the outbox would bypass a wrapper's own method through `__getattr__`."""
     for method, counterpart, data in _COUNTERPARTS:
-        is_forwarded = getattr_static(store, counterpart, None) is None
-        if store.durable and is_forwarded and _overrides_only(store, method, counterpart):
+        is_defined = getattr_static(store, method, None) is not None
+        if store.durable and is_defined and getattr_static(store, counterpart, None) is None:
             raise ConfigError(
                 f"the store {type(store).__name__} defines {method} but not {counterpart}, so the "
                 f"outbox would write {data} directly to the store that it wraps; define "

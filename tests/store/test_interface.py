@@ -1,6 +1,6 @@
 """A node takes any complete store, and refuses one that lacks a member of `MessageStore`."""
 
-from typing import get_protocol_members
+from typing import get_protocol_members, get_type_hints
 
 import pytest
 
@@ -48,6 +48,11 @@ def test_method_that_is_not_callable_counts_as_missing():
 
     with pytest.raises(ConfigError, match=r"it lacks put_ledger$"):
         check_interface(Disabled())
+
+
+def test_annotations_can_be_inspected():
+    assert get_type_hints(MessageStore)["kept"].__name__ == "KeptIndex"
+    assert get_type_hints(MessageStore.recover_outbox)["return"].__name__ == "OutboxContents"
 
 
 class Subclass(SqliteStore):

@@ -1,5 +1,7 @@
 """A store's overrides are not bypassed by its outbox without a warning."""
 
+from functools import partial
+
 import pytest
 
 from plumtree_quic import ConfigError, MemoryStore, SqliteStore
@@ -50,14 +52,21 @@ def test_only_bypassed_overrides_are_reported(tmp_path, caplog, make_store, meth
     assert warnings == [f"Custom overrides {method}" for method in methods]
 
 
+class ClosureWrapper(Wrapper):
+    def __getattr__(self, name):
+        found = super().__getattr__(name)
+        return partial(found) if callable(found) else found
+
+
+@pytest.mark.parametrize("wrapper", [Wrapper, ClosureWrapper])
 @pytest.mark.parametrize(
     ("method", "counterpart"), [("put", "put_outbox_row"), ("put_key", "put_outbox_value")]
 )
-def test_wrapper_is_refused_until_it_covers_the_outbox(pki, tmp_path, method, counterpart):
+def test_wrapper_is_refused_until_it_covers_the_outbox(pki, tmp_path, wrapper, method, counterpart):
     path = tmp_path / "messages.db"
     with pytest.raises(ConfigError, match=f"defines {method} but not {counterpart}"):
-        nodes.node(pki, store=overriding(Wrapper, method)(path))
-    nodes.node(pki, store=overriding(Wrapper, method, counterpart)(path))
+        nodes.node(pki, store=overriding(wrapper, method)(path))
+    nodes.node(pki, store=overriding(wrapper, method, counterpart)(path))
     nodes.node(pki, store=overriding(SqliteStore, method)(path))
 
 
