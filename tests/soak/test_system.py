@@ -31,6 +31,18 @@ def run_scenario(name, seed=0):
     return run(scenario.plan(seed), scenario.script)
 
 
+def sized(name, values, *, ci):
+    """Like `sweep`, but CI runs its values at a smaller `size`; see `run_seed`."""
+    small = [(value, "small") for value in ci]
+    full = [(value, "full") for value in values]
+    return pytest.mark.parametrize((name, "size"), sweep([*small, *full], ci=small))
+
+
+def run_seed(plan, size):
+    """A small run has little traffic, and injects each of the plan's kinds of fault only once."""
+    return run(attrs.evolve(plan, rate=1.0, steps=0) if size == "small" else plan)
+
+
 def assert_passed(outcome):
     assert not outcome.violations, describe(outcome, MAX_EXAMPLES)
     assert outcome.counts["handled"] > 0
@@ -131,9 +143,10 @@ def test_cluster_restart_repeats_no_finished_job_and_reports_nothing(name, seed)
 
 
 # CI's other tests in this file cover every feature of the omitted seeds.
-@pytest.mark.parametrize("seed", sweep([8, 39, 3, 6, 7, 11, 13, 15, 19, 29, 40, 134], ci=[19, 40]))
-def test_seed_keeps_every_invariant(seed):
-    assert_passed(run(make_plan(seed, without=["durable", "threads", "names", *SEPARATE])))
+@sized("seed", [8, 39, 3, 6, 7, 11, 13, 15, 19, 29, 40, 134], ci=[19, 40])
+def test_seed_keeps_every_invariant(seed, size):
+    plan = make_plan(seed, without=["durable", "threads", "names", *SEPARATE])
+    assert_passed(run_seed(plan, size))
 
 
 @pytest.mark.parametrize("seed", sweep([5, 4, 9], ci=[5]))
@@ -159,10 +172,10 @@ def test_saturated_links_keep_every_invariant_among_many_features():
     assert outcome.counts["saturations"]
 
 
-@pytest.mark.parametrize("seed", sweep([2, 39, 12, 40, 74], ci=[39, 12, 40]))
-def test_durable_seed_keeps_every_invariant(seed):
+@sized("seed", [2, 39, 12, 40, 74], ci=[39, 12, 40])
+def test_durable_seed_keeps_every_invariant(seed, size):
     without = ["threads", "names", "full_restart", *SEPARATE]
-    outcome = run(make_plan(seed, ["durable"], without))
+    outcome = run_seed(make_plan(seed, ["durable"], without), size)
     assert_passed(outcome)
     assert outcome.counts["blackouts"]
 
