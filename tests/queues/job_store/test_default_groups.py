@@ -12,6 +12,7 @@ from plumtree_quic.queues.replica.offers import Offers
 from tests.rigs.copies import Disk
 from tests.rigs.default_groups import KINDS, kept_names, open_shop
 from tests.rigs.durable import kept, key_of, logged, problems
+from tests.rigs.marks import matrix
 from tests.rigs.private import virtual
 
 pytestmark = pytest.mark.slow
@@ -90,12 +91,15 @@ async def test_new_group_runs_no_earlier_message(kind, store):
 # --- restarts -------------------------------------------------------------------------------------
 
 
-@each_kind
-@each_order
+@matrix(
+    kind=KINDS,
+    options=[{}, {"key": key_of}, {"key": key_of, "order": "fifo"}],
+    ci=[("small", {}), ("private", {"key": key_of}), ("large", {"key": key_of, "order": "fifo"})],
+)
 @virtual
 async def test_jobs_wait_for_the_next_worker_and_keep_their_order(kind, options):
     gaps = []
-    async with open_shop(**kind, **options, concurrency=1) as shop:
+    async with open_shop(**KINDS[kind], **options, concurrency=1) as shop:
         shop.options["on_gap"] = lambda: gaps.append(None)
         await shop.open()
         await shop.add(1)

@@ -8,6 +8,7 @@ import pytest
 from plumtree_quic import GiveUp, MemoryStore
 from tests.rigs.bursts import OUTBOX_JOBS, burst, keeper_of, outbox_jobs, services, waited_s
 from tests.rigs.durable import number_of
+from tests.rigs.marks import matrix
 from tests.rigs.private import policy_text, virtual
 
 pytestmark = pytest.mark.slow
@@ -35,8 +36,11 @@ async def listed(jobs):
     return [each.id.seq for each in await jobs]
 
 
-@pytest.mark.parametrize("outage_s", [10, 600])
-@pytest.mark.parametrize("kind", KINDS)
+@matrix(
+    outage_s=[10, 600],
+    kind=KINDS,
+    ci=[(10, "small"), (600, "private"), (10, "large"), (600, "large and private")],
+)
 @virtual
 async def test_jobs_outlast_the_only_worker(private, kind, outage_s):
     topic, size = KINDS[kind]

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import time
+from itertools import cycle
 
 import attrs
 import pytest
@@ -11,6 +12,7 @@ from plumtree_quic import GiveUp, MemoryStore, NotCovered
 from tests.rigs.copies import KEEPER, Disk, Vault
 from tests.rigs.default_groups import KINDS, LAN, open_shop
 from tests.rigs.durable import logged
+from tests.rigs.marks import matrix
 from tests.rigs.private import virtual
 from tests.rigs.workers import Worker, start
 
@@ -173,8 +175,7 @@ async def test_failed_jobs_are_reported_once(kind):
         assert shop.losses == {"kept_dropped": 4}
 
 
-@pytest.mark.parametrize("worker_count", [1, 2])
-@pytest.mark.parametrize("pause_s", [0, 1, 12])
+@matrix(worker_count=[1, 2], pause_s=[0, 1, 12], ci=[(1, 0), (2, 1), (1, 12), (2, 0)])
 @virtual
 async def test_job_that_the_workers_reject_has_failed(worker_count, pause_s):
     async with open_shop() as shop:
@@ -323,8 +324,7 @@ async def test_stopping_publisher_hands_its_jobs_to_a_worker_that_has_just_start
         assert (sorted(shop.calls), shop.losses) == (list(range(5)), {})
 
 
-@pytest.mark.parametrize("overlaps", [False, True])
-@pytest.mark.parametrize("loss", [0, 0.1])
+@matrix(overlaps=[False, True], loss=[0, 0.1], ci=[(False, 0), (True, 0.1)])
 @virtual
 async def test_scripts_during_a_deploy_raise_for_the_jobs_that_do_not_run(overlaps, loss):
     async def deploy():
@@ -363,6 +363,7 @@ async def test_scripts_during_a_deploy_raise_for_the_jobs_that_do_not_run(overla
 # --- everything stops at once ---------------------------------------------------------------------
 
 OFFSETS_S = [-5, -1, -0.3, -0.05, -0.002, 0, 0.002, 0.05, 0.3, 1]
+LONG_OFFSETS_S = [-9, -6.5, -5.9, *OFFSETS_S]
 
 
 async def stop_all(shop, offset_s):
@@ -376,8 +377,7 @@ async def stop_all(shop, offset_s):
     return error
 
 
-@pytest.mark.parametrize("offset_s", OFFSETS_S)
-@pytest.mark.parametrize("worker_count", [1, 2])
+@matrix(offset_s=OFFSETS_S, worker_count=[1, 2], ci=list(zip(OFFSETS_S, cycle([2, 1]))))
 @virtual
 async def test_jobs_that_stopping_workers_finish_are_not_reported(offset_s, worker_count):
     async with open_shop(call_s=0.2, concurrency=1) as shop:
@@ -400,9 +400,12 @@ async def test_other_kinds_of_jobs_that_a_stopping_worker_finishes_are_not_repor
         assert (await stop_all(shop, 0), shop.missing, shop.losses) == ("", [], {})
 
 
-@pytest.mark.parametrize("offset_s", [-9, -6.5, -5.9, *OFFSETS_S])
-@pytest.mark.parametrize("worker_count", [1, 2])
-@pytest.mark.parametrize("delay_s", [0, 0.05])
+@matrix(
+    offset_s=LONG_OFFSETS_S,
+    worker_count=[1, 2],
+    delay_s=[0, 0.05],
+    ci=list(zip(LONG_OFFSETS_S, cycle([1, 2]), cycle([0, 0, 0.05, 0.05]))),
+)
 @virtual
 async def test_each_unfinished_job_is_reported_once(offset_s, worker_count, delay_s):
     async with open_shop(call_s=0.5, concurrency=1) as shop:

@@ -14,6 +14,7 @@ from tests.rigs.copies import Disk
 from tests.rigs.durable import kept, logged, number_of, problems, refusal
 from tests.rigs.failures import SETTLED_S, failing, listed
 from tests.rigs.instances import ADOPTED_S, instances, stop
+from tests.rigs.marks import matrix, scaled, sweep
 from tests.rigs.private import policy_text, virtual
 from tests.rigs.workers import Worker
 
@@ -34,7 +35,11 @@ async def decline_all(_worker, _message):
 
 
 @pytest.mark.parametrize(
-    ("store", "durable", "padding"), [(None, None, 0), (MemoryStore, True, 0), (None, None, LARGE)]
+    ("store", "durable", "padding"),
+    sweep(
+        [(None, None, 0), (MemoryStore, True, 0), (None, None, LARGE)],
+        ci=[(MemoryStore, True, 0), (None, None, LARGE)],
+    ),
 )
 @virtual
 async def test_failed_jobs_are_listed_read_retried_and_discarded(store, durable, padding, caplog):
@@ -180,8 +185,7 @@ async def test_day_old_job_with_an_expired_certificate_is_listed(age_s, is_faile
 # --- the list outlives changes --------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("crashes", [False, True])
-@pytest.mark.parametrize("padding", [0, LARGE])
+@matrix(crashes=[False, True], padding=[0, LARGE], ci=[(False, LARGE), (True, 0)])
 @virtual
 async def test_list_survives_restarts_and_cleared_jobs_stay_cleared(crashes, padding):
     disk = Disk()
@@ -422,8 +426,7 @@ async def with_keepers(shop, names="ab", **web_options):
     await shop.begin(**web_options)
 
 
-@pytest.mark.parametrize("confirms", [True, False])
-@pytest.mark.parametrize("padding", [0, LARGE])
+@matrix(confirms=[True, False], padding=[0, LARGE], ci=[(True, LARGE), (False, 0)])
 @virtual
 async def test_job_that_keepers_hold_is_listed_only_there(confirms, padding):
     async with failing(keepers="/node/keeper") as shop:
@@ -517,8 +520,11 @@ async def test_failure_just_before_an_exit_is_reported_unless_keepers_have_it(is
         assert shop.losses == ({} if is_kept else {"kept_dropped": 3})
 
 
-@pytest.mark.parametrize("confirms", [True, False])
-@pytest.mark.parametrize("clear", ["cancel_pending", "discard_failed"])
+@matrix(
+    confirms=[True, False],
+    clear=["cancel_pending", "discard_failed"],
+    ci=[(True, "cancel_pending"), (False, "discard_failed")],
+)
 @virtual
 async def test_publisher_does_not_revive_what_a_keeper_has_cleared(clear, confirms):
     async with failing(keepers="/node/keeper") as shop:
@@ -616,13 +622,14 @@ async def test_failure_after_the_publisher_has_gone_is_reported_by_the_worker():
 
 
 @pytest.mark.parametrize("dead_letter", [None, "failed.orders"])
+@scaled("replacements", ci=2, soak=6)
 @virtual
-async def test_every_failure_is_listed_while_workers_are_replaced(dead_letter):
+async def test_every_failure_is_listed_while_workers_are_replaced(dead_letter, replacements):
     async with failing(dead_letter=dead_letter, call_s=0.2) as shop:
-        shop.declined = range(0, 300, 3)
+        shop.declined = range(0, 50 * replacements, 3)
         await shop.begin(3)
-        publishing = asyncio.create_task(shop.publish(300, interval_s=0.1))
-        for number in range(6):
+        publishing = asyncio.create_task(shop.publish(50 * replacements, interval_s=0.1))
+        for number in range(replacements):
             await asyncio.sleep(3)
             await shop.add(1)
             if number % 2:

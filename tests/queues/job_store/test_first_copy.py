@@ -11,6 +11,7 @@ from plumtree_quic.queues.job_store.indexer import JobIndexer
 from plumtree_quic.testing import cluster
 from tests.rigs.copies import KEEPER, Disk, Vault
 from tests.rigs.durable import kept, logged, problems
+from tests.rigs.marks import scaled
 from tests.rigs.private import virtual
 
 pytestmark = pytest.mark.slow
@@ -18,12 +19,14 @@ pytestmark = pytest.mark.slow
 COUNT = 20
 COPYING = f"group 'g' has jobs on other keepers that are still being copied ({COUNT} left)"
 
+each_retention = scaled("retention_s", ci=5, soak=300)
 
-async def with_jobs(net, names="abc"):
+
+async def with_jobs(net, retention_s, names="abc"):
     """Return keepers whose jobs have expired from gossip."""
-    vault = await Vault(net).open_all(names)
+    vault = await Vault(net).open_all(names, retention_s=retention_s)
     await vault.confirm(COUNT, copies=len(names))
-    await asyncio.sleep(400)
+    await asyncio.sleep(retention_s + 100)
     return vault
 
 
@@ -56,10 +59,11 @@ def stalled_disk():
     return disk
 
 
+@each_retention
 @virtual
-async def test_replacing_each_disk_as_soon_as_the_last_is_ready_loses_nothing():
+async def test_replacing_each_disk_as_soon_as_the_last_is_ready_loses_nothing(retention_s):
     async with cluster(0) as net:
-        vault = await with_jobs(net)
+        vault = await with_jobs(net, retention_s)
         for name in "abc":
             keeper = await vault.keeper(name, Disk())
             assert await seconds_until_ready(keeper) < 5
@@ -69,10 +73,11 @@ async def test_replacing_each_disk_as_soon_as_the_last_is_ready_loses_nothing():
         assert (vault.missing, +vault.losses) == ([], {})
 
 
+@each_retention
 @virtual
-async def test_copying_keeper_fails_only_the_readiness_checks():
+async def test_copying_keeper_fails_only_the_readiness_checks(retention_s):
     async with cluster(0) as net:
-        vault = await with_jobs(net)
+        vault = await with_jobs(net, retention_s)
         keeper = await vault.keeper("a", stalled_disk())
         await keeper.ready(2)
         await asyncio.sleep(10)
@@ -82,20 +87,22 @@ async def test_copying_keeper_fails_only_the_readiness_checks():
         assert await seconds_until_ready(keeper) < 2
 
 
+@each_retention
 @virtual
-async def test_keeper_that_cannot_copy_becomes_ready_and_says_so(caplog):
+async def test_keeper_that_cannot_copy_becomes_ready_and_says_so(caplog, retention_s):
     async with cluster(0) as net:
-        vault = await with_jobs(net)
+        vault = await with_jobs(net, retention_s)
         keeper = await vault.keeper("a", stalled_disk())
         assert 30 <= await seconds_until_ready(keeper) < 35
         assert f"({COUNT} left)" in logged(caplog, "group.uncopied")[0]
         assert "that this one has not copied" in problems(keeper)
 
 
+@each_retention
 @virtual
-async def test_keeper_goes_on_waiting_while_its_only_source_restarts():
+async def test_keeper_goes_on_waiting_while_its_only_source_restarts(retention_s):
     async with cluster(0) as net:
-        vault = await with_jobs(net, "ab")
+        vault = await with_jobs(net, retention_s, "ab")
         keeper = await vault.keeper("a", stalled_disk())
         await asyncio.sleep(5)
         await vault.keepers["b"].leave()
@@ -107,10 +114,11 @@ async def test_keeper_goes_on_waiting_while_its_only_source_restarts():
         assert kept(keeper).pending == COUNT
 
 
+@each_retention
 @virtual
-async def test_keeper_waits_for_a_live_one_that_does_not_answer():
+async def test_keeper_waits_for_a_live_one_that_does_not_answer(retention_s):
     async with cluster(0) as net:
-        vault = await with_jobs(net)
+        vault = await with_jobs(net, retention_s)
         vault.keepers["c"]._runtime.queues.job_store.copies.close()
         keeper = await vault.keeper("a", Disk())
         await asyncio.sleep(100)

@@ -8,6 +8,7 @@ from plumtree_quic import LocalProtocolError
 from tests.rigs.copies import Disk
 from tests.rigs.default_groups import kept_names, open_shop
 from tests.rigs.durable import kept, logged, problems
+from tests.rigs.marks import matrix
 from tests.rigs.private import virtual
 
 pytestmark = pytest.mark.slow
@@ -32,9 +33,12 @@ async def forget(shop, name="billing#admin"):
     await asyncio.sleep(2)
 
 
-@each_durable
-@pytest.mark.parametrize("delay_s", [0, 0.1])
-@pytest.mark.parametrize("pause_s", [0, 130])  # after two minutes, no member counts as new
+@matrix(
+    delay_s=[0, 0.1],
+    pause_s=[0, 130],
+    durable=[None, True],
+    ci=[(0, 0, None), (0.1, 130, None), (0, 130, True), (0.1, 0, True)],
+)
 @virtual
 async def test_one_call_ends_the_group_everywhere(durable, delay_s, pause_s, caplog):
     async with open_shop(durable=durable) as shop:

@@ -8,6 +8,7 @@ from plumtree_quic import GiveUp, MemoryStore
 from plumtree_quic.queues.notices import Notices
 from plumtree_quic.testing import cluster
 from tests.rigs.durable import Shop, expiring, logged, number_of, problems, refusal
+from tests.rigs.marks import matrix
 from tests.rigs.private import virtual
 
 pytestmark = pytest.mark.slow
@@ -29,8 +30,7 @@ async def test_timeout_says_that_the_message_is_still_kept():
         assert STILL_KEPT in await refusal(await shop.publish(1))
 
 
-@pytest.mark.parametrize("has_store", [True, False])
-@pytest.mark.parametrize("padding", [0, 200_000])
+@matrix(has_store=[True, False], padding=[0, 200_000], ci=[(True, 200_000), (False, 0)])
 @virtual
 async def test_accepted_by_without_a_timeout_fails_once_the_message_expires(has_store, padding):
     async with cluster(1, config=CONFIG) as net:

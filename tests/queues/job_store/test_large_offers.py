@@ -7,6 +7,7 @@ import pytest
 from plumtree_quic import PlumtreeConfig
 from plumtree_quic.testing import cluster
 from tests.rigs.durable import Shop
+from tests.rigs.marks import matrix
 from tests.rigs.private import policy_text, virtual
 
 
@@ -25,15 +26,14 @@ async def recover(net, count, padding, topic="orders", call_s=0.0):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("topic", ["orders", "pay.private"])
-@pytest.mark.parametrize(("count", "padding"), [(2, 3_000_000), (200, 30_000)])
+@matrix(topic=["orders", "pay.private"], count=[2, 200], ci=[("orders", 200), ("pay.private", 2)])
 @virtual
-async def test_recovery_does_not_take_a_round_trip_for_each_frame(count, padding, topic, tmp_path):
+async def test_recovery_does_not_take_a_round_trip_for_each_frame(count, topic, tmp_path):
     (policy := tmp_path / "policy.toml").write_text(policy_text(["billing"]))
     async with cluster(
         1, config=PlumtreeConfig.lan(max_message_size=4 << 20), policy=policy
     ) as net:
-        shop = await recover(net, count, padding, topic)
+        shop = await recover(net, count, 6_000_000 // count, topic)
         await asyncio.sleep(7)  # small pages need 18 s
         assert (shop.missing, shop.repeats, shop.is_ordered, +shop.losses) == ([], 0, True, {})
 

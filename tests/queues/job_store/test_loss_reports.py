@@ -18,6 +18,7 @@ from tests.rigs import copies
 from tests.rigs.copies import Vault
 from tests.rigs.durable import Shop, expiring, kept, key_of, problems
 from tests.rigs.instances import Disk
+from tests.rigs.marks import matrix
 from tests.rigs.private import virtual
 from tests.rigs.workers import Worker
 
@@ -129,8 +130,7 @@ async def beside_keepers(net, *, replicas="/node/billing", disk=None):
     return vault
 
 
-@pytest.mark.parametrize("is_restarted", [False, True])
-@pytest.mark.parametrize("padding", [0, 100_000], ids=["small", "large"])
+@matrix(is_restarted=[False, True], padding=[0, 100_000], ci=[(False, 100_000), (True, 0)])
 @virtual
 async def test_keeper_does_not_report_a_failed_job_that_its_publisher_lists(padding, is_restarted):
     async with cluster(0, config=PlumtreeConfig.lan(max_message_size=1 << 20)) as net:

@@ -15,6 +15,7 @@ from plumtree_quic.wire.job_stores import pack_inquiry, read_claim
 from tests.queues.job_store.test_keepers import stop
 from tests.rigs.copies import Disk
 from tests.rigs.durable import Shop, expiring, kept, stream_of
+from tests.rigs.marks import matrix
 from tests.rigs.private import filter_frames, policy_text, virtual
 
 COUNT = 5
@@ -175,8 +176,7 @@ async def test_keeper_answers_only_the_publisher_and_only_about_the_same_group()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("keeper", ["web", "archive"])
-@pytest.mark.parametrize("replica_count", [1, 3])
+@matrix(keeper=["web", "archive"], replica_count=[1, 3], ci=[("web", 3), ("archive", 1)])
 @virtual
 async def test_last_replicas_report_nothing_that_a_restarted_keeper_has(
     keeper, replica_count, disk

@@ -18,6 +18,7 @@ from tests.rigs.bursts import (
     waited_s,
 )
 from tests.rigs.durable import number_of, problems
+from tests.rigs.marks import matrix
 from tests.rigs.private import policy_text, virtual
 
 pytestmark = pytest.mark.slow
@@ -337,8 +338,7 @@ async def test_handler_does_not_wait_for_its_own_group(replicas):
         assert not any(waited_s(each.node) for each in workers)
 
 
-@pytest.mark.parametrize("in_subtask", [False, True])
-@pytest.mark.parametrize("length", [2, 3])
+@matrix(in_subtask=[False, True], length=[2, 3], ci=[(False, 3), (True, 2)])
 @virtual
 async def test_groups_that_feed_each_other_do_not_deadlock(length, in_subtask):
     count = 20

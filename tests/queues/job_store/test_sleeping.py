@@ -21,6 +21,7 @@ from tests.queues.job_store.test_declared import skip_time
 from tests.rigs import inside
 from tests.rigs.copies import KEEPER, Disk, Vault
 from tests.rigs.durable import Shop, expiring, kept, logged, number_of, problems
+from tests.rigs.marks import matrix, scaled
 from tests.rigs.private import drop_keys, policy_text, virtual
 
 DAY_S = 86_400
@@ -164,8 +165,7 @@ async def test_retries_sleep_at_keepers_until_their_workers_are_replaced(monkeyp
 # --- waiting and polling --------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("store", [None, Disk])
-@pytest.mark.parametrize("durable", [None, True])
+@matrix(store=[None, Disk], durable=[None, True], ci=[(None, None), (Disk, True)])
 @virtual
 async def test_sleeping_jobs_delay_neither_convergence_nor_a_publishers_shutdown(
     store, durable, caplog
@@ -266,13 +266,14 @@ async def test_publisher_hears_that_too_many_jobs_sleep_and_forgets_it():
 # --- survival -------------------------------------------------------------------------------------
 
 
+@scaled("count", ci=25, soak=100)  # more ranges than an answer holds
 @virtual
-async def test_delayed_jobs_among_ordinary_ones_survive_every_restart(monkeypatch):
+async def test_delayed_jobs_among_ordinary_ones_survive_every_restart(monkeypatch, count):
     monkeypatch.setattr(answers, "MAX_RANGES", 10)
     async with cluster(0) as net:
         vault = await Vault(net, concurrency=20).open_all("ab")
         (old,) = await vault.add(1)
-        await interleave(vault, 3_600, 100)
+        await interleave(vault, 3_600, count)
         await vault.add(1)
         await vault.stop(old)
         for outage_s in (1_800, 1_700):
@@ -286,8 +287,8 @@ async def test_delayed_jobs_among_ordinary_ones_survive_every_restart(monkeypatc
             await vault.add(1)
             await vault.open("web#1", store=None)
             await vault.publish(1, interval_s=2)
-            assert vault.missing == list(range(0, 200, 2))
-            assert [state(each) for each in vault.keepers.values()] == [(0, 100, "")] * 2
+            assert vault.missing == list(range(0, 2 * count, 2))
+            assert [state(each) for each in vault.keepers.values()] == [(0, count, "")] * 2
         await asyncio.sleep(100)
         assert (vault.missing, vault.repeats, +vault.losses) == ([], 0, {})
         assert vault.counts("pending") == vault.counts("scheduled") == [0, 0]

@@ -15,6 +15,7 @@ from plumtree_quic.testing import cluster
 from plumtree_quic.wire import copies
 from tests.rigs.copies import KEEPER, Vault, record_of
 from tests.rigs.durable import logged, stream_of
+from tests.rigs.marks import matrix
 from tests.rigs.private import policy_text, virtual
 
 pytestmark = pytest.mark.slow
@@ -89,8 +90,9 @@ async def start_keepers(vault, names="abc"):
     await asyncio.sleep(3)
 
 
-@pytest.mark.parametrize("topic", ["orders", "pay.orders"], ids=["public", "private"])
-@pytest.mark.parametrize("size", [0, 200_000], ids=["small", "large"])
+@matrix(
+    topic=["orders", "pay.orders"], size=[0, 200_000], ci=[("orders", 0), ("pay.orders", 200_000)]
+)
 @virtual
 async def test_keepers_fetch_only_the_earlier_job_that_they_are_asked_about(topic, size, tmp_path):
     (policy := tmp_path / "policy.toml").write_text(policy_text(["billing", "keeper"]))

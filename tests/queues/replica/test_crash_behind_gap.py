@@ -12,6 +12,7 @@ from tests.pubsub.test_large import stop_before
 from tests.queues.replica.test_durable_joins import drop_later_chunks, private  # noqa: F401
 from tests.queues.replica.test_gaps import LARGE, TOPICS, join_without_keys, open_gap
 from tests.rigs.durable import KEYS, Shop
+from tests.rigs.marks import matrix
 from tests.rigs.private import drop_keys, filter_frames, virtual
 from tests.rigs.workers import Losses
 
@@ -63,8 +64,11 @@ async def test_jobs_behind_a_gap_survive_a_crash(cause, durable, private):  # no
         assert (shop.missing, shop.repeats, shop.is_ordered) == ([1], 0, True)
 
 
-@pytest.mark.parametrize("cause", ["key", "chunks", "message"])
-@pytest.mark.parametrize("old_count", [1, 2])
+@matrix(
+    cause=["key", "chunks", "message"],
+    old_count=[1, 2],
+    ci=[("key", 1), ("chunks", 2), ("message", 1), ("message", 2)],
+)
 @virtual
 async def test_spares_change_nothing_while_their_sender_runs(cause, old_count, private):  # noqa: F811
     async with cluster(1, config=LARGE, policy=private) as net:

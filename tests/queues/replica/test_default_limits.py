@@ -8,6 +8,7 @@ import pytest
 from plumtree_quic import PlumtreeConfig, StorageConfig
 from plumtree_quic.ids import member_key
 from plumtree_quic.testing import cluster
+from tests.rigs.marks import matrix
 from tests.rigs.private import virtual
 from tests.rigs.workers import Losses, one_key, publish, sleeps, start
 
@@ -17,6 +18,10 @@ class NoDirectPath:
 
     def path(self, source, target):
         return (1.0, 0.0) if {source[0], target[0]} == {"p", "w"} else (0.0, 0.0)
+
+
+def one_of_seven_keys(message):
+    return str(message.seq % 7)
 
 
 async def start_publisher(net, config=None):
@@ -52,9 +57,8 @@ async def test_group_behind_a_relay_works_like_a_plain_one(caplog):
         assert (sorted(handled), +losses) == (payloads, {})
 
 
-@pytest.mark.parametrize("count", [98, 110])
-@pytest.mark.parametrize("key", [None, lambda message: str(message.seq % 7)])
 @pytest.mark.slow
+@matrix(count=[98, 110], key=[None, one_of_seven_keys], ci=[(98, None), (110, one_of_seven_keys)])
 @virtual
 async def test_jobs_that_fit_in_the_backlog_and_outbox_run_without_a_wait(count, key):
     """The only worker publishes them, so it evicts instead of waiting."""

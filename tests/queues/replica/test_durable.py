@@ -8,6 +8,7 @@ from plumtree_quic import MemoryStore, PlumtreeConfig, StorageConfig
 from plumtree_quic.proto.broadcast.expiry import CLOCK_SKEW_S
 from plumtree_quic.testing import cluster
 from tests.rigs.durable import Shop, kept, logged, problems, refusal
+from tests.rigs.marks import scaled, sweep
 from tests.rigs.private import virtual
 
 pytestmark = pytest.mark.slow
@@ -33,13 +34,14 @@ async def test_graceful_outage_loses_and_repeats_nothing(count):
 
 
 @pytest.mark.parametrize("has_store", [True, False])
+@scaled("count", ci=400, soak=1_000)
 @virtual
-async def test_crash_of_all_replicas_repeats_a_quarter_of_a_second(has_store):
+async def test_crash_of_all_replicas_repeats_a_quarter_of_a_second(has_store, count):
     async with cluster(1) as net:
         shop = Shop(net)
         await shop.open(store=MemoryStore() if has_store else None)
         await shop.add()
-        traffic = asyncio.create_task(shop.publish(1_000))
+        traffic = asyncio.create_task(shop.publish(count))
         await asyncio.sleep(1.1)
         shop.crash()
         await asyncio.sleep(1)
@@ -106,13 +108,14 @@ async def test_keys_stay_in_order_while_new_messages_arrive_during_a_recovery(is
         assert shop.is_ordered
 
 
+@scaled("count", ci=150, soak=500)
 @virtual
-async def test_recovery_does_not_overflow_a_small_backlog():
+async def test_recovery_does_not_overflow_a_small_backlog(count):
     async with cluster(1) as net:
         shop = Shop(net)
         small = {"config": PlumtreeConfig.lan(group_max_messages=40)}
         await shop.open()
-        await shop.publish(500)
+        await shop.publish(count)
         await shop.add(node_options=small)
         await asyncio.sleep(60)
         assert (shop.missing, shop.repeats, +shop.losses) == ([], 0, {})
@@ -202,7 +205,7 @@ async def test_keeper_warns_at_a_third_of_the_retention_and_counts_what_expires(
         assert +shop.losses == {"kept_expired": 7}
 
 
-@pytest.mark.parametrize("count", [7, 900])
+@pytest.mark.parametrize("count", sweep([7, 450, 900], ci=[7, 450]))
 @virtual
 async def test_messages_that_expire_while_their_keeper_is_down_are_counted(count):
     async with cluster(1) as net:

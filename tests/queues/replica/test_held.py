@@ -10,6 +10,7 @@ from plumtree_quic.queues.replica.held import MAX_HOLD_S
 from plumtree_quic.testing import cluster
 from tests.rigs.copies import Vault
 from tests.rigs.durable import KEYS, kept, logged
+from tests.rigs.marks import matrix
 from tests.rigs.private import virtual
 
 pytestmark = pytest.mark.slow
@@ -38,8 +39,11 @@ def gave_up(caplog):
     return [each for each in logged(caplog, "group.unkept") if "may have run before" in each]
 
 
-@pytest.mark.parametrize("key", [{}, {"key": None, "order": "unordered"}], ids=["key", "no key"])
-@pytest.mark.parametrize("workers", [1, 3])
+@matrix(
+    key=[{}, {"key": None, "order": "unordered"}],
+    workers=[1, 3],
+    ci=[({}, 3), ({"key": None, "order": "unordered"}, 1)],
+)
 @virtual
 async def test_finished_jobs_do_not_repeat_if_the_workers_start_first(workers, key, caplog):
     async with cluster(0) as net:

@@ -13,6 +13,7 @@ from plumtree_quic.queues.replica.group import REPORT_TIMEOUT_S
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.durable import Shop
+from tests.rigs.marks import matrix
 from tests.rigs.private import filter_frames, policy_text, virtual
 
 pytestmark = pytest.mark.slow
@@ -42,13 +43,12 @@ async def assert_all_handled(shop, gate):
     assert (shop.missing, shop.repeats, shop.is_ordered, +shop.losses) == ([], 0, True, {})
 
 
-@pytest.mark.parametrize("topic", ["orders", "pay.private"])
-@pytest.mark.parametrize(("count", "size"), [(2, 3_000_000), (200, 30_000)])
+@matrix(topic=["orders", "pay.private"], count=[2, 200], ci=[("orders", 2), ("pay.private", 200)])
 @virtual
-async def test_backlog_does_not_take_a_round_trip_for_each_frame(count, size, topic, tmp_path):
+async def test_backlog_does_not_take_a_round_trip_for_each_frame(count, topic, tmp_path):
     (policy := tmp_path / "policy.toml").write_text(policy_text(["billing"]))
     async with cluster(1, config=LARGE, policy=policy) as net:
-        shop, gate = await build_backlog(net, count, size, topic)
+        shop, gate = await build_backlog(net, count, 6_000_000 // count, topic)
         net.delay(0.05)
         began_at = time.monotonic()
         await shop.add(1)

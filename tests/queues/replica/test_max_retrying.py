@@ -10,6 +10,7 @@ from plumtree_quic import ConfigError
 from plumtree_quic.messages.groups import Mark, Suspicion
 from plumtree_quic.testing import cluster
 from tests.rigs.durable import kept
+from tests.rigs.marks import group_kinds
 from tests.rigs.private import take_all, virtual
 from tests.rigs.workers import one_key, publish, start
 
@@ -95,6 +96,7 @@ async def test_concurrency_limits_the_calls_and_every_job_gets_all_of_its_attemp
 
 
 @pytest.mark.slow
+@group_kinds("plain", soak=["default"])
 @virtual
 async def test_replicas_accept_a_report_with_the_most_retrying_jobs():
     async with cluster(1) as net:

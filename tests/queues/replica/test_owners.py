@@ -206,7 +206,12 @@ async def test_replica_that_starts_during_a_leave_gets_what_arrived_meanwhile():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("joiner", ["w#2", "w#3", "w#4"])
+@matrix(
+    joiner=["w#2", "w#3", "w#4"],
+    group_kind=["plain", "default"],
+    ci=[("w#2", "plain"), ("w#3", "plain"), ("w#4", "plain"), ("w#3", "default")],
+    indirect=["group_kind"],
+)
 @virtual
 async def test_key_keeps_its_order_across_publishers(joiner):
     """Depending on the name, the key either stays with its owner or moves to the new replica."""
@@ -429,7 +434,12 @@ async def test_new_reader_finishes_its_earlier_public_messages_under_steady_traf
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("ending", ["leave", "crash", "drain and crash"])
+@matrix(
+    ending=["leave", "crash", "drain and crash"],
+    group_kind=["plain", "default"],
+    ci=[("leave", "plain"), ("crash", "plain"), ("drain and crash", "plain"), ("crash", "default")],
+    indirect=["group_kind"],
+)
 @virtual
 async def test_backlog_of_the_last_reader_is_reported_once_if_a_non_reader_stays(
     tmp_path, ending, group_kind
@@ -534,7 +544,12 @@ async def test_dropped_chunks_of_a_message_that_the_group_has_are_not_late():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_seen_backlog", [False, True])
+@matrix(
+    has_seen_backlog=[False, True],
+    group_kind=["plain", "default"],
+    ci=[(False, "plain"), (True, "plain"), (True, "default")],
+    indirect=["group_kind"],
+)
 @virtual
 async def test_topic_that_the_holder_may_not_read_leaves_the_order_of_others_intact(
     tmp_path, has_seen_backlog

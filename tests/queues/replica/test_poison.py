@@ -9,7 +9,7 @@ import pytest
 from plumtree_quic.messages.groups import Mark, Suspicion
 from plumtree_quic.queues.protocol.replica.isolation import DRAIN_S
 from plumtree_quic.testing import cluster
-from tests.rigs.marks import group_kinds
+from tests.rigs.marks import group_kinds, matrix
 from tests.rigs.private import take_all, virtual
 from tests.rigs.workers import Worker, publish, sleeps, start
 
@@ -132,7 +132,12 @@ async def publish_suspect(net, worker):
     await asyncio.sleep(2.0)
 
 
-@pytest.mark.parametrize("are_calls_stuck", [False, True])
+@matrix(
+    are_calls_stuck=[False, True],
+    group_kind=["plain", "default"],
+    ci=[(False, "default"), (True, "plain")],
+    indirect=["group_kind"],
+)
 @virtual
 async def test_suspect_and_other_groups_wait_for_each_other_within_a_limit(are_calls_stuck, caplog):
     async def wait_for(worker):

@@ -14,6 +14,7 @@ from plumtree_quic.queues.replica import group as group_module
 from plumtree_quic.testing import cluster
 from tests.queues.job_store.test_declared import declare
 from tests.rigs.durable import Shop, kept, logged
+from tests.rigs.marks import matrix
 from tests.rigs.private import virtual
 from tests.rigs.workers import Worker, one_key, publish, start
 
@@ -46,10 +47,11 @@ class Calls:
         return all(len(each) == 1 and 0 <= each[0] < within_s for each in runs)
 
 
-@pytest.mark.parametrize(
-    "options", [{}, {"durable": False}, {"key": one_key}], ids=["durable", "plain", "keyed"]
+@matrix(
+    options=[{}, {"durable": False}, {"key": one_key}],
+    count=[1, 3],
+    ci=[({}, 3), ({"durable": False}, 1), ({"key": one_key}, 3)],
 )
-@pytest.mark.parametrize("count", [1, 3])
 @virtual
 async def test_delayed_jobs_start_on_time_and_delay_nothing(count, options):
     async with cluster(1) as net:

@@ -180,7 +180,7 @@ async def test_suspect_is_announced_as_alone_only_while_it_is(company, topic):
 @matrix(
     concurrency=[1, 20],
     group_kind=["plain", "default"],
-    ci=[(1, "default"), (20, "plain")],
+    ci=[(1, "plain"), (20, "default")],
     indirect=["group_kind"],
 )
 @virtual
@@ -205,6 +205,7 @@ async def test_poison_that_outlasts_a_pause_is_found_among_long_jobs(concurrency
         assert len(plant.crashed) <= 5
 
 
+@group_kinds("plain", soak=["default"])
 @virtual
 async def test_poison_that_outlasts_a_pause_is_found_under_steady_load():
     async with cluster(1, config=quiet_config()) as net:
