@@ -21,7 +21,7 @@ from plumtree_quic.security.private.keyring import Keyring
 
 
 class Components(DriverContext, Protocol):
-    """Adds the components that others use. `DriverContext` cannot name them, because they import it."""
+    """Adds the components themselves. `DriverContext` cannot name them, because they import it."""
 
     admission: Admission
     dead_letter_keys: DeadLetterKeys

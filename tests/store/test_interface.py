@@ -6,6 +6,7 @@ import pytest
 
 from plumtree_quic import ConfigError, MemoryStore, MessageStore, SqliteStore
 from plumtree_quic.store.contract import check_interface
+from plumtree_quic.store.kept import KeptIndex
 from plumtree_quic.testing import cluster
 from tests.rigs import nodes
 from tests.rigs.durable import WrappedStore
@@ -48,6 +49,41 @@ def test_method_that_is_not_callable_counts_as_missing():
 
     with pytest.raises(ConfigError, match=r"it lacks put_ledger$"):
         check_interface(Disabled())
+
+
+class WithoutOverdue(WrappedStore):
+    """Has the empty members that the docstring of `MessageStore` allows."""
+
+    expired_below = 0
+
+    def __init__(self, store):
+        super().__init__(store)
+        self.kept, self.interests, self.last_lost = KeptIndex(), {}, {}
+
+    def set_interest(self, name, interest):
+        pass
+
+
+def test_index_of_another_type_counts_as_missing():
+    store = WithoutOverdue(MemoryStore())
+    store.kept = None
+    with pytest.raises(ConfigError, match=r"it lacks kept$"):
+        check_interface(store)
+
+
+@pytest.mark.slow
+async def test_store_without_overdue_bundles_redelivers_after_a_restart(tmp_path):
+    async with cluster(1) as net:
+        (web,) = net
+        for is_redelivered in (False, True):
+            store = WithoutOverdue(SqliteStore(tmp_path / "messages.db"))
+            async with net.node("shop", store=store) as shop:
+                orders = shop.subscribe("orders", ack="manual", name="log")
+                await net.converged()
+                if not is_redelivered:
+                    await web.broadcast(b"tea", "orders")
+                message = await anext(orders)
+                assert (message.payload, message.redelivered) == (b"tea", is_redelivered)
 
 
 def test_annotations_can_be_inspected():
