@@ -21,7 +21,7 @@ from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.host import Host
 from tests.rigs.load_generator import LoadGenerator
-from tests.rigs.marks import matrix
+from tests.rigs.marks import sweep
 
 pytestmark = pytest.mark.slow
 
@@ -106,8 +106,12 @@ def test_redundancy_is_low_at_full_speed_with_a_core_per_node():
     assert measure_redundancy(1, cores=NODES, seconds=0.5) <= 0.05
 
 
-@matrix(
-    pauses=PAUSES, seconds=[1.0, 3.0], ci=[("none", 1.0), ("together", 3.0), ("independent", 1.0)]
+@pytest.mark.parametrize(
+    ("pauses", "seconds"),
+    sweep(
+        [("none", 1.0), ("independent", 1.0), *((each, 3.0) for each in PAUSES)],
+        ci=[("none", 1.0), ("independent", 1.0), ("together", 3.0)],
+    ),
 )
 def test_redundancy_is_bounded_at_full_speed_on_two_cores(pauses, seconds):
     # The worst of 20 seeds reaches 0.11. Flooding would reach 6.
