@@ -18,7 +18,7 @@ from tests.rigs.bursts import (
     waited_s,
 )
 from tests.rigs.durable import number_of, problems
-from tests.rigs.marks import matrix
+from tests.rigs.marks import matrix, scaled
 from tests.rigs.private import policy_text, virtual
 
 pytestmark = pytest.mark.slow
@@ -81,8 +81,9 @@ async def test_burst_on_a_private_topic_loses_nothing(private):
 
 
 @pytest.mark.parametrize("topic", ["orders", "pay.card"])
+@scaled("count", ci=30, soak=50)  # the outbox holds 10, and the backlog 20
 @virtual
-async def test_concurrent_large_jobs_keep_their_order_and_the_limit(private, topic):
+async def test_concurrent_large_jobs_keep_their_order_and_the_limit(private, topic, count):
     size = 100_000
     async with services(private, outbox_jobs=1_000, **LARGE) as net:
         web = await net.start()
@@ -90,9 +91,9 @@ async def test_concurrent_large_jobs_keep_their_order_and_the_limit(private, top
         calls = []
 
         async def publish():
-            for number in range(50):
+            for number in range(count):
                 calls.append(asyncio.create_task(web.broadcast(job(number, size), topic)))
-                await asyncio.sleep(0.3 if number >= 25 else 0)
+                await asyncio.sleep(0.3 if number >= count // 2 else 0)
             await asyncio.gather(*calls)
 
         task = asyncio.create_task(publish())
@@ -100,21 +101,22 @@ async def test_concurrent_large_jobs_keep_their_order_and_the_limit(private, top
         assert 0.8 * LARGE["outbox_bytes"] < peak < LARGE["outbox_bytes"] + size
         seqs = [each.result().id.seq for each in calls]
         assert seqs == sorted(seqs)
-        assert sorted(await net.finish("billing", 50)) == JOBS[:50]
+        assert sorted(await net.finish("billing", count)) == JOBS[:count]
         assert not +net.losses
 
 
+@scaled("count", ci=130, soak=400)  # the outbox holds 52, and the backlog 104
 @virtual
-async def test_concurrent_broadcasts_keep_their_order_and_the_limit():
+async def test_concurrent_broadcasts_keep_their_order_and_the_limit(count):
     size = 20_000
     async with services(outbox_jobs=1_000, **LARGE) as net:
         web = await net.start()
         await net.worker(call_s=0.2)
-        calls = asyncio.gather(*(web.broadcast(job(each, size), "orders") for each in range(400)))
+        calls = asyncio.gather(*(web.broadcast(job(each, size), "orders") for each in range(count)))
         peak = await peak_of(partial(outbox_bytes, web), calls)
         assert 0.8 * LARGE["outbox_bytes"] < peak < LARGE["outbox_bytes"] + 65_536
-        assert [each.id.seq for each in calls.result()] == list(range(1, 401))
-        assert sorted(await net.finish("billing", 400)) == list(range(400))
+        assert [each.id.seq for each in calls.result()] == list(range(1, count + 1))
+        assert sorted(await net.finish("billing", count)) == list(range(count))
         assert not +net.losses
 
 

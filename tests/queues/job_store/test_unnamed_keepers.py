@@ -8,16 +8,20 @@ from plumtree_quic.queues.job_store.intake import NOT_NAMED
 from plumtree_quic.testing import cluster
 from tests.rigs.copies import DECLARATION, KEEPER, Disk, Vault
 from tests.rigs.durable import problems
+from tests.rigs.marks import scaled
 from tests.rigs.private import virtual
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("is_restarted", [False, True], ids=["running", "restarted"])
+@scaled("names", ci="ab", soak="abc")
 @virtual
-async def test_jobs_that_finish_before_the_workers_name_the_keepers_do_not_repeat(is_restarted):
+async def test_jobs_that_finish_before_the_workers_name_the_keepers_do_not_repeat(
+    is_restarted, names
+):
     async with cluster(0) as net:
-        vault = await Vault(net).open_all()
+        vault = await Vault(net).open_all(names)
         await vault.add(1)
         await vault.confirm(1)  # so that the keepers follow this publisher after a restart
         await asyncio.sleep(3)
@@ -25,10 +29,11 @@ async def test_jobs_that_finish_before_the_workers_name_the_keepers_do_not_repea
         await vault.add(1, keepers=None)
         await asyncio.sleep(3)
         assert NOT_NAMED in await vault.refusal(await vault.publish(20))
-        for name in "abc" if is_restarted else ():
+        for name in names if is_restarted else ():
             await vault.keeper(name)
         await asyncio.sleep(5)
-        assert (vault.counts("pending"), vault.counts("refused")) == ([0] * 3, [20] * 3)
+        assert vault.counts("pending") == [0] * len(names)
+        assert vault.counts("refused") == [20] * len(names)
         assert f"refused, because {NOT_NAMED}" in problems(vault.keepers["a"])
         await vault.web.shutdown()
         await asyncio.sleep(400)
@@ -52,19 +57,20 @@ async def test_refused_job_is_not_confirmed_as_if_it_had_finished():
         await vault.confirm(1, copies=3)
 
 
+@scaled("names", ci="ab", soak="abc")
 @virtual
-async def test_unnamed_keepers_reload_and_copy_confirmed_jobs():
+async def test_unnamed_keepers_reload_and_copy_confirmed_jobs(names):
     async with cluster(0) as net:
-        vault = await Vault(net).open_all()
+        vault = await Vault(net).open_all(names)
         await vault.confirm(10)
         await vault.web.shutdown()
         await asyncio.sleep(400)
         await vault.add(1, keepers=None)
         await vault.keeper("a")
-        for name in "bc":
+        for name in names[1:]:
             await vault.keeper(name, Disk())
         await asyncio.sleep(20)
-        assert vault.counts("pending") == [10] * 3
+        assert vault.counts("pending") == [10] * len(names)
         vault.kill("a")
         await vault.stop()
         await vault.add(1)

@@ -20,7 +20,7 @@ from plumtree_quic.security.signatures import SignatureKind
 from plumtree_quic.testing import cluster, fake_nodes
 from plumtree_quic.wire.groups import pack_report
 from tests.rigs import clients, inside
-from tests.rigs.marks import group_kinds
+from tests.rigs.marks import group_kinds, matrix
 from tests.rigs.private import filter_frames, policy_text, quiet_config, virtual
 from tests.rigs.workers import Worker, publish, start
 
@@ -79,7 +79,12 @@ async def test_fake_nodes_wait_for_the_group():
     assert sorted(each for worker in workers for each in worker.handled) == sent
 
 
-@pytest.mark.parametrize("size", [10, 65_536, 300_000])
+@matrix(
+    size=[10, 65_536, 300_000],
+    group_kind=["plain", "default"],
+    ci=[(10, "plain"), (65_536, "plain"), (300_000, "plain"), (300_000, "default")],
+    indirect=["group_kind"],
+)
 async def test_only_replica_hands_its_backlog_to_its_replacement(size):
     async with cluster(1, config=LARGE) as net:
         old = await start(net, "w#1", is_open=False)

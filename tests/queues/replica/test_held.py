@@ -10,7 +10,7 @@ from plumtree_quic.queues.replica.held import MAX_HOLD_S
 from plumtree_quic.testing import cluster
 from tests.rigs.copies import Vault
 from tests.rigs.durable import KEYS, kept, logged
-from tests.rigs.marks import matrix
+from tests.rigs.marks import matrix, scaled
 from tests.rigs.private import virtual
 
 pytestmark = pytest.mark.slow
@@ -109,8 +109,10 @@ async def test_history_runs_without_a_keeper_after_the_time_limit(caplog):
 
 
 @pytest.mark.parametrize("publisher", ["web#1", "web#2"])
+@scaled("hold_s", ci=100, soak=MAX_HOLD_S)
 @virtual
-async def test_new_jobs_wait_for_held_ones_with_their_key(publisher):
+async def test_new_jobs_wait_for_held_ones_with_their_key(publisher, monkeypatch, hold_s):
+    monkeypatch.setattr("plumtree_quic.queues.replica.held.MAX_HOLD_S", hold_s)
     async with cluster(0) as net:
         vault = await leave_history(net)
         await vault.add(2)
@@ -120,7 +122,7 @@ async def test_new_jobs_wait_for_held_ones_with_their_key(publisher):
         await asyncio.sleep(60)
         # The first job of a returning publisher also waits for its earlier process's.
         assert {each % KEYS for each in vault.calls} - {5} == {6, 7, 8, 9}
-        await asyncio.sleep(MAX_HOLD_S)
+        await asyncio.sleep(hold_s)
         assert (vault.missing, vault.repeats, vault.is_ordered) == ([], 0, True)
 
 

@@ -8,6 +8,7 @@ import pytest
 from plumtree_quic.testing import cluster
 from tests.queues.job_store.test_declared import declare
 from tests.rigs.durable import Shop, kept
+from tests.rigs.marks import sweep
 from tests.rigs.private import policy_text, virtual
 from tests.rigs.workers import one_key, publish, sleeps, start
 
@@ -80,7 +81,8 @@ async def test_bad_job_gets_exactly_its_attempts_and_visits_every_worker_first(c
 
 
 @pytest.mark.parametrize(
-    ("call_s", "concurrency", "count"), [(1, 10, 300), (25, 2, 16), (25, 1, 6)]
+    ("call_s", "concurrency", "count"),
+    sweep([(1, 10, 300), (25, 2, 16), (25, 1, 6)], ci=[(1, 10, 300), (25, 1, 6)]),
 )
 @virtual
 async def test_retries_wait_for_busy_workers(call_s, concurrency, count):

@@ -14,6 +14,7 @@ from plumtree_quic.security.signatures import SignatureKind
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.durable import Shop, kept, offer, stream_of
+from tests.rigs.marks import scaled
 from tests.rigs.private import policy_text, virtual
 from tests.rigs.workers import Worker, start
 
@@ -198,17 +199,18 @@ async def test_keeper_is_told_to_pause_before_it_reaches_the_rate_limit(monkeypa
 
 
 @pytest.mark.parametrize("replicas", [1, 3])
+@scaled("limit", ci=40, soak=160)
 @virtual
-async def test_full_backlog_leaves_new_work_in_the_outbox(replicas):
+async def test_full_backlog_leaves_new_work_in_the_outbox(replicas, limit):
     async with cluster(1) as net:
         shop = Shop(net, call_s=0.1, concurrency=1)
         web = await shop.open(store=MemoryStore(retention_s=3_600))
         web.keep_for("g", topics="orders", replicas="/node/billing")
         await shop.add(
-            replicas, node_options={"config": PlumtreeConfig.lan(group_max_messages=160)}
+            replicas, node_options={"config": PlumtreeConfig.lan(group_max_messages=limit)}
         )
-        await shop.publish(300, interval_s=0.002)
-        await shop.publish(200, interval_s=0.3 / replicas)
+        await shop.publish(limit * 15 // 8, interval_s=0.002)
+        await shop.publish(limit * 5 // 4, interval_s=0.3 / replicas)
         await asyncio.sleep(20)
         assert (shop.missing, shop.repeats, +shop.losses) == ([], 0, {})
         assert shop.is_ordered

@@ -228,6 +228,7 @@ async def test_key_keeps_its_order_across_publishers(joiner):
 
 
 @pytest.mark.slow
+@group_kinds("plain", soak=["default"])
 @virtual
 async def test_keys_that_differ_degrade_the_replicas_while_it_lasts(caplog):
     async with cluster(1) as net:

@@ -16,9 +16,15 @@ from tests.rigs.workers import Worker, publish, sleeps, start
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("group_kind")]
 
 
-@pytest.mark.parametrize(("dead_letter", "keeps_its_name"), [(None, True), ("failed", False)])
+@matrix(
+    dead_letter=[None, "failed"],
+    group_kind=["plain", "default"],
+    ci=[(None, "default"), ("failed", "plain")],
+    indirect=["group_kind"],
+)
 @virtual
-async def test_only_the_message_that_ran_alone_is_given_up(dead_letter, keeps_its_name, caplog):
+async def test_only_the_message_that_ran_alone_is_given_up(dead_letter, caplog):
+    keeps_its_name = dead_letter is None
     async with cluster(2) as net:
         handled, workers, dead, crashed = [], [], set(), asyncio.Queue()
         letters, numbers = net[0].subscribe("failed"), itertools.count()
@@ -57,6 +63,7 @@ async def test_only_the_message_that_ran_alone_is_given_up(dead_letter, keeps_it
         )
 
 
+@group_kinds("plain", soak=["default"])
 @virtual
 async def test_partitions_before_a_crash_do_not_count_as_failures():
     async with cluster(3) as net:

@@ -87,7 +87,12 @@ async def test_call_that_finishes_in_time_runs_once(call_s):
         assert (owner.handled, other.handled) == (sent[:1], sent[1:])
 
 
-@pytest.mark.parametrize("leaves", [True, False])
+@matrix(
+    leaves=[True, False],
+    group_kind=["plain", "default"],
+    ci=[(True, "plain"), (False, "plain"), (True, "default")],
+    indirect=["group_kind"],
+)
 @virtual
 async def test_call_that_outlasts_the_timeout_is_cancelled_before_it_runs_elsewhere(leaves):
     running, overlaps = set(), []

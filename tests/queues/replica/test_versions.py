@@ -13,6 +13,7 @@ from plumtree_quic.cli.status_application import application_lines
 from tests.rigs.copies import Disk
 from tests.rigs.default_groups import KINDS, LAN, open_shop
 from tests.rigs.durable import key_of, logged, problems
+from tests.rigs.marks import scaled
 from tests.rigs.private import virtual
 
 pytestmark = pytest.mark.slow
@@ -321,14 +322,15 @@ async def test_jobs_that_neither_stopping_version_finishes_are_reported():
         assert shop.losses["group_dropped_abandoned"] >= len(shop.missing) > 0
 
 
+@scaled("job_count", ci=130, soak=300)  # the outbox and backlog hold 100
 @virtual
-async def test_burst_waits_for_the_working_version():
+async def test_burst_waits_for_the_working_version(job_count):
     config = attrs.evolve(LAN, storage=StorageConfig(max_messages=60), group_max_messages=40)
     async with open_shop(config=config, call_s=1.0) as shop:
         await shop.open()
         old = await shop.add(1)
         await shop.add(1, topic=BOTH)
-        await shop.publish(300, interval_s=0)
+        await shop.publish(job_count, interval_s=0)
         await shop.stop(*old)
         await assert_each_ran_once(shop, 40)
 
