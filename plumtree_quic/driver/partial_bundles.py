@@ -24,7 +24,6 @@ from plumtree_quic.ids import MemberKey
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.store.contract import MessageStore, Recovered, StoredStream, StreamKey
-from plumtree_quic.store.kept import KeptIndex
 
 # A member's key is a hash, so it does not begin with this.
 RESERVED_PREFIX = b"rejected"
@@ -56,10 +55,6 @@ class PartialBundles:
     rejected: dict[BundleKey, Intervals] = attrs.field(factory=dict)
     next_sweep_at: float = inf
     _verdicts: dict[BundleKey, _Verdict] = attrs.field(factory=dict)
-    _kept: KeptIndex = attrs.field(init=False)
-
-    def __attrs_post_init__(self) -> None:
-        self._kept = KeptIndex() if self._store is None else self._store.kept
 
     def add(self, bundle: Bundle, rejected: Sequence[Range], now: float) -> None:
         """Record a verdict. Call this before storing the bundle, which a crash may prevent."""
@@ -84,10 +79,11 @@ class PartialBundles:
     def recover(self, recovered: Recovered, now: float) -> None:
         """Restore the verdicts, once the core has the streams of `without_verdicts`."""
         held = {each.key: Intervals.of(each.held) for each in recovered.streams if each.held}
-        for key in self._kept.streams():
-            held[key] = Intervals.of(
-                [*held.get(key, Intervals()).ranges(), *self._kept.seqs(key).ranges()]
-            )
+        if (store := self._store) is not None:
+            for key in store.kept.streams():
+                held[key] = Intervals.of(
+                    [*held.get(key, Intervals()).ranges(), *store.kept.seqs(key).ranges()]
+                )
         streams = {_dummy_origin(stream): stream for stream in held}
         for saved in filter(_is_verdict, recovered.streams):
             origin, first = saved.key
@@ -110,7 +106,7 @@ class PartialBundles:
 
     def _is_in_use(self, key: BundleKey) -> bool:
         seqs = (key[2], self._verdicts[key].last)
-        if self._kept.seqs(key[:2]).overlaps(*seqs):
+        if self._store is not None and self._store.kept.seqs(key[:2]).overlaps(*seqs):
             return True
         stream = self._driver.core.broadcasts.streams.by_key.get(key[:2])
         is_stored = stream is not None and stream.stored.overlaps(*seqs)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 import attrs
 
-from plumtree_quic import structs, wire
+from plumtree_quic import wire
 from plumtree_quic.api.dead_letters import (
     SOURCE_TOPIC_HEADER,
     replay_filter,
@@ -58,7 +58,7 @@ BULK_MESSAGES = 64
 BULK_YIELD_DELAY_S = 0.04
 
 
-@structs.define(eq=False)
+@attrs.define(eq=False, repr=False)
 class _Broadcast:
     """One call on its way to the publisher. See `Broadcaster.broadcast` for the arguments.
 
@@ -71,7 +71,7 @@ class _Broadcast:
     payloads: Sequence[bytes]
     topic: str
     trace_context: bytes
-    headers: bytes
+    headers: bytes = attrs.field(repr=False)
     timeout_s: float | None = None
     on_sequenced: OnSequenced | None = None
     ignores_drain: bool = False

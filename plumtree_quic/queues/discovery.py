@@ -51,7 +51,7 @@ class Discovery:
 
     _state: NodeState
     _driver: Driver
-    _queues: QueueService
+    _queues: "QueueService"
     # For each group whose replicas have all left or failed, the warning to log, or "" once it was.
     _deserted: dict[str, str] = attrs.field(factory=dict)
     _timer: asyncio.TimerHandle | None = None

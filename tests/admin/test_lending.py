@@ -28,6 +28,8 @@ GROUP = {
     "taken_over": 0,
     "dropped": {"overflow": 0, "poison": 0, "abandoned": 0, "declined": 0},
     "is_durable": False,
+    "waits_for": (),
+    "scheduled": 0,
 }
 
 

@@ -106,6 +106,7 @@ async def test_fields_counters_and_arguments_on_operator_pages_exist(pki):
         ("rpc/request_stats", r'"(\w+)"'),
         ("maps/file", r'"event": "(\w+)'),
         ("security/policy_file", r'"(\w+)"'),
+        ("store/contract", r"def (\w+)"),
         ("testing/plugin", r"def (plumtree_\w+)"),
     ):
         for path in PACKAGE.glob(f"{modules}.py"):

@@ -3,7 +3,6 @@
 import asyncio
 import time
 
-import attrs
 import pytest
 
 from plumtree_quic import (
@@ -307,6 +306,7 @@ async def test_events_report_new_members(pki):
             assert event.kind in ("on_member_joined", "on_eager_promotion")
 
 
+@pytest.mark.slow
 @one_engine
 @virtual
 async def test_join_counts_only_the_seeds_of_this_call(pki, silent):
@@ -396,10 +396,9 @@ async def test_members_that_leave_do_not_count_as_lost(pki):
 @one_engine
 async def test_lingering_link_to_a_dead_member_does_not_count_as_healthy(pki, monkeypatch):
     async with cluster(pki, "ab") as (a, _):
-        core = inside.core(a)
-        views = [attrs.evolve(each, state=MemberState.DEAD) for each in core.peers()]
-        monkeypatch.setattr(core, "peers", lambda: views)
-        assert a.health().reasons[0].startswith("no links, although")
+        with monkeypatch.context() as patch:
+            patch.setattr(type(inside.core(a).table), "state_of", lambda *_: MemberState.DEAD)
+            assert a.health().reasons[0].startswith("no links, although")
 
 
 @one_engine

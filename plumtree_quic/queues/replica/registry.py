@@ -22,8 +22,8 @@ class Groups:
 
     _handlers: Handlers
     isolation: Isolation = attrs.field(factory=Isolation)
-    _by_name: dict[str, Group] = attrs.field(factory=dict)
-    _attach: Callable[[Group], None] | None = None
+    _by_name: "dict[str, Group]" = attrs.field(factory=dict)
+    _attach: "Callable[[Group], None] | None" = None
 
     def __iter__(self) -> Iterator[Group]:
         return iter(list(self._by_name.values()) if self._attach is not None else ())
