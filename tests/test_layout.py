@@ -125,6 +125,7 @@ def test_map_of_a_package_names_the_function_that_enforces_each_invariant(name):
         assert is_used(function, path), (file, function)
 
 
+@pytest.mark.slow
 def test_files_that_the_source_refers_to_exist(repository_files):
     """A reference may omit any of a file's directories."""
     directories = {}
@@ -150,6 +151,7 @@ def test_api_package_does_not_import_its_users_even_for_annotations():
     assert sorted(found) == []
 
 
+@pytest.mark.slow
 def test_long_argument_lists_use_keywords():
     found = [
         f"{path.relative_to(ROOT)}:{node.lineno}"

@@ -123,6 +123,7 @@ async def test_declared_group_shows_its_failed_jobs_and_the_outbox(capsys):
         )
 
 
+@pytest.mark.slow
 @virtual
 async def test_scheduled_jobs_are_shown_apart_from_the_backlog(capsys):
     async with served_group() as (keeper, worker):

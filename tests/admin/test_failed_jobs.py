@@ -230,6 +230,7 @@ async def test_command_rejects_bad_usage_before_it_looks_for_a_node(command):
     assert (code, "no node is listening" in errors) == (1, True)
 
 
+@pytest.mark.slow
 async def test_all_instances_of_a_state_directory_are_covered(
     pki, tmp_path, client, command, monkeypatch
 ):

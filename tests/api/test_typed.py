@@ -95,6 +95,7 @@ def test_error_never_quotes_the_payload(kind):
         assert "SECRET" not in "".join(traceback.format_exception(raised.value))
 
 
+@pytest.mark.slow
 @given(st.binary() | st.text('{}[]":,0item').map(str.encode), st.sampled_from(KINDS))
 def test_decode_returns_the_type_or_raises_invalid_payload(payload, kind):
     with contextlib.suppress(InvalidPayload):

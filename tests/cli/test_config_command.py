@@ -1002,6 +1002,7 @@ def test_show_prints_an_equivalent_configuration_file(capsys, monkeypatch):
     assert tables["node"]["policy"]["from"] == "node.toml [node] policy"
 
 
+@pytest.mark.slow
 async def test_worker_may_join_through_a_process_with_its_certificate(capsys):
     async with node_of("a") as node:
         seed = ("--seed", node.address)

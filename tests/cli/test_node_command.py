@@ -141,6 +141,7 @@ def test_piped_input_is_sent_completely_except_oversized_lines(files):
         b.process.stdout.close()
 
 
+@pytest.mark.slow
 def test_draining_node_logs_rejected_input_once(files):
     state = ("--state-dir", str(files / "s"))
     with started(files, "a", "--stdin", *state) as a:
@@ -413,6 +414,7 @@ def test_node_under_nohup_ignores_sighup(files):
         assert a.end() == 0
 
 
+@pytest.mark.slow
 def test_publish_prompts_when_stdin_is_a_terminal(files):
     controller, device = pty.openpty()
     command = [*PROGRAM, "publish", "--state-dir", str(files)]

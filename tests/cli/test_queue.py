@@ -106,6 +106,7 @@ def test_check_sees_a_denied_certificate_of_any_trust_domain(command):
     assert "/node/admin may not join (deny_certificates.identities)" in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "job"), [("CHARGES", {"order": 1}), ("LOCAL", b"image")])
 @virtual
 async def test_printed_policy_allows_all_that_a_queue_does(command, name, job):

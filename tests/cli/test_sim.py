@@ -22,6 +22,7 @@ def test_json_is_one_object_on_the_last_line(capsys):
     assert "links stable" in out.err
 
 
+@pytest.mark.slow
 def test_table_ends_with_the_replay_command(capsys):
     assert run(["sim", "stable", "--nodes", "4"]) == 0
     out = capsys.readouterr().out

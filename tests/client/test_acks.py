@@ -164,6 +164,7 @@ for message in [orders.get(30) for _ in range(50)]:
 """
 
 
+@pytest.mark.slow
 async def test_queued_acks_are_sent_at_exit(node, tmp_path, disk, batch_sizes, monkeypatch):
     acknowledge = disk.acknowledge
     monkeypatch.setattr(disk, "acknowledge", lambda *args: disk.stall() or acknowledge(*args))

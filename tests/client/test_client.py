@@ -96,6 +96,7 @@ async def test_process_exits_silently_without_closing_its_client(node, tmp_path)
     assert (process.returncode, *output) == (0, b"", b"")
 
 
+@pytest.mark.slow
 async def test_client_works_in_parent_and_child_after_a_fork(node, tmp_path):
     async with AsyncClient(tmp_path) as client, client.subscribe("done") as done:
         process = await run(FORKING, tmp_path)

@@ -201,6 +201,7 @@ async def test_guest_may_enqueue_but_not_declare(
         assert node.stats()["messages_accepted"] == (not text)
 
 
+@pytest.mark.slow
 async def test_blocking_client_does_not_import_asyncio(node, tmp_path):
     script = """
 import sys

@@ -188,6 +188,7 @@ async def test_guest_needs_the_publish_permission(pki, tmp_path, monkeypatch, gr
         assert type(caught.value) is error
 
 
+@pytest.mark.slow
 async def test_blocking_client_does_not_import_asyncio(node, tmp_path):
     script = f"""
 import sys

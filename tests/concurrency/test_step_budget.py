@@ -63,6 +63,7 @@ async def test_burst_of_handler_calls_is_answered_in_order(wait_s):
     assert order == payloads
 
 
+@pytest.mark.slow
 @virtual
 async def test_many_very_short_steps_add_up():
     done = []
@@ -78,6 +79,7 @@ async def test_many_very_short_steps_add_up():
     assert done == list(range(3 * MAX_WAKEUPS))
 
 
+@pytest.mark.slow
 @virtual
 async def test_separate_subscribers_share_the_budget():
     done = []
@@ -158,6 +160,7 @@ async def test_cancellation_during_the_wait_arrives_at_the_next_await():
     assert outcomes == [0] * COUNT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("query_s", [0.3, 3_600])
 @virtual
 async def test_anyio_scope_that_cancels_in_every_iteration_ends_as_without_a_budget(query_s):

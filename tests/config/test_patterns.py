@@ -87,6 +87,7 @@ def test_topic_matches_literally():
     assert tree.find("a.b") == ("pattern",)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "pattern",
     rest_slow(
@@ -103,6 +104,7 @@ def test_lookup_cost_is_the_same_for_10_and_10_000_patterns(pattern):
     assert steps[0] == steps[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pattern", rest_slow(["t{}-*", "*-{}-*", "orders.{}.*", "**.*{}*x"]))
 def test_cost_of_add_find_and_remove_is_at_most_linear(pattern):
     def work(count):

@@ -164,6 +164,7 @@ def test_every_pod_has_the_same_zone_and_can_run_status(variant):
     assert not mount.get("readOnly")
 
 
+@pytest.mark.slow
 def test_every_workload_is_checked():
     directories = {each.parent for each in DIRECTORY.rglob("kustomization.yaml")}
     bases = ("base", "common", "keepers/base")
@@ -476,6 +477,7 @@ def test_workers_have_no_store_and_share_the_publishers_settings():
     assert certificates[0] == certificates[1]
 
 
+@pytest.mark.slow
 def test_network_policy_selects_both_workloads_and_each_selects_only_its_own_pods():
     publishers, workers = (workload(objects_of(each))["spec"] for each in ("workers", BILLING))
     network = one(objects_of("workers"), "NetworkPolicy")["spec"]
@@ -547,6 +549,7 @@ def test_keepers_share_no_selector_or_object_with_the_other_pods(keepers, others
     assert not set(map(identity, added)) & set(map(identity, existing))
 
 
+@pytest.mark.slow
 def test_keepers_network_policy_extends_the_common_one_to_both_kinds_of_pod():
     common = one(build(DIRECTORY / "common"), "NetworkPolicy")["spec"]
     added = one(build(DIRECTORY / "keepers" / "base"), "NetworkPolicy")["spec"]
@@ -643,6 +646,7 @@ def test_confirmed_variants_queue_matches_the_keepers_declaration(monkeypatch):
     assert queue.keep_for == env["PLUMTREE_KEEP_FOR"]
 
 
+@pytest.mark.slow
 def test_confirmed_variants_selectors_match_only_their_own_workloads():
     for kind in ("StatefulSet", "Deployment", "PodDisruptionBudget"):
         for name, spec in confirmed(kind).items():
@@ -660,6 +664,7 @@ def test_confirmed_variants_selectors_match_only_their_own_workloads():
     }
 
 
+@pytest.mark.slow
 def test_api_has_a_service_and_is_the_only_port_that_the_network_policies_block():
     ports = {each["name"]: each for each in node_container(objects_of("confirmed/web"))["ports"]}
     (service_port,) = confirmed("Service")["web"]["ports"]

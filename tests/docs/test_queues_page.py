@@ -5,6 +5,8 @@ import contextlib
 import time
 from datetime import datetime
 
+import pytest
+
 from plumtree_quic.testing import cluster, run_in_virtual_time
 from tests.rigs.pages import ROOT, blocks
 
@@ -68,6 +70,7 @@ def play(script):
     return run_in_virtual_time(main(), seed=1, start_time=START)
 
 
+@pytest.mark.slow
 def test_each_publisher_enqueues_each_run_once_and_it_starts_on_time_without_them():
     async def script(scenario, net, keepers):
         async with scenario.publisher("api#1"), scenario.publisher("api#2"):
@@ -94,6 +97,7 @@ def test_restarted_publisher_catches_up_on_the_run_that_it_missed():
     assert starts[60] > 70
 
 
+@pytest.mark.slow
 def test_runs_that_fall_into_an_outage_are_late_but_not_skipped():
     async def script(scenario, net, keepers):
         async with scenario.publisher("api#1") as publisher:

@@ -164,6 +164,7 @@ async def test_unknown_name_is_reported_to_the_caller(dns):
     assert str(found[0]) == "seed.unknown:9 does not resolve to an address: " + UNKNOWN
 
 
+@pytest.mark.slow
 async def test_unsettled_names_a_member_whose_address_does_not_resolve(pki, dns):
     names = {name: f"{name}.unknown" for name in "bc"}
     async with (

@@ -127,6 +127,7 @@ async def test_restoring_the_values_ends_divergence_although_writers_lack_a_tomb
         assert fleet.copy("r1").state.entries["never saved"].is_deleted
 
 
+@pytest.mark.slow
 @virtual
 async def test_limit_on_the_number_of_maps_is_explained():
     async with cluster(1) as (node,):

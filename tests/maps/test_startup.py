@@ -265,6 +265,7 @@ node.run(main())
 """
 
 
+@pytest.mark.slow
 async def test_signal_during_the_wait_stops_run_without_starting_main(tmp_path):
     loop, dialed = asyncio.get_running_loop(), asyncio.Event()
 

@@ -61,6 +61,7 @@ async def test_closing_events_ends_a_waiting_read():
         assert await anext(events, None) is None
 
 
+@pytest.mark.slow
 @virtual
 async def test_readers_that_nothing_refers_to_survive_garbage_collection():
     seen = []

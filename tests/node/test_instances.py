@@ -120,6 +120,7 @@ async def test_frames_that_arrive_with_the_hello_come_from_the_instance(pki, mon
         assert senders == {a.id, b.id}
 
 
+@pytest.mark.slow
 async def test_members_can_be_filtered_by_identity(pki):
     a, b, c = (node(pki, "api", instance=each) for each in "abc")
     async with running(a, b, c, node(pki, "web")) as nodes:

@@ -141,6 +141,7 @@ async def test_early_broadcasts_survive_a_clock_that_went_back(pki, monkeypatch)
             assert by_id[key] == "early"
 
 
+@pytest.mark.slow
 async def test_requests_wait_until_the_node_has_joined(pki):
     class Server(Delegate):
         def on_request(self, sender, payload):

@@ -68,6 +68,7 @@ async def test_subscriber_gets_a_gap_after_its_node_stalls(pki, is_asleep):
         await until(lambda: gaps)
 
 
+@pytest.mark.slow
 async def test_bad_local_health_degrades_the_node(pki):
     async with cluster(pki, "ab") as (a, _b):
         inside.swim(inside.core(a)).health.score = MAX_SCORE

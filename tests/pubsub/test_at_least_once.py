@@ -61,6 +61,7 @@ async def publisher_and_reader(store):
         yield publisher, restart, watcher.alarms
 
 
+@pytest.mark.slow
 @matrix(
     order=["unordered", "fifo"],
     is_open=[True, False],
@@ -99,6 +100,7 @@ async def test_messages_outlive_retention_and_their_publisher(topic, is_open, or
         assert alarms == []
 
 
+@pytest.mark.slow
 @virtual
 async def test_rejected_message_stays_rejected():
     async with publisher_and_reader(MemoryStore()) as (publisher, restart, _):
@@ -110,6 +112,7 @@ async def test_rejected_message_stays_rejected():
         assert payloads(await take_all(reader.subscribe("orders", **DURABLE))) == [b"valid"]
 
 
+@pytest.mark.slow
 @virtual
 async def test_full_budget_degrades_health_and_then_raises_an_alarm():
     store = MemoryStore(retention_s=10, bytes_max=35_000)

@@ -324,6 +324,7 @@ def test_flush_releases_held_messages_with_their_gaps():
     assert rig.queue.held == 0
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.integers(1, 4), min_size=1, max_size=12),
     st.randoms(use_true_random=False),

@@ -70,6 +70,7 @@ STORAGES = ["none", "memory", "disk"]
 storages = pytest.mark.parametrize("storage", STORAGES)
 
 
+@pytest.mark.slow
 @matrix(
     options=[{}, {"order": "fifo"}],
     storage=STORAGES,
@@ -88,6 +89,7 @@ async def test_only_the_subscriber_with_the_backlog_gets_it(storage, options):
         assert not shop.alarms
 
 
+@pytest.mark.slow
 @storages
 @virtual
 async def test_backlog_survives_one_deploy_after_another(storage):
@@ -145,6 +147,7 @@ async def test_concurrent_subscriber_resumes_at_its_first_unstarted_message():
         assert sorted(shop.indexed) == sorted(ORDERS)
 
 
+@pytest.mark.slow
 @storages
 @virtual
 async def test_renamed_function_inherits_the_backlog_of_unshared_topics(storage):
@@ -169,6 +172,7 @@ async def test_backlog_of_a_removed_subscriber_raises_an_alarm(storage):
         assert shop.alarms == {"messages_abandoned": len(ORDERS) - len(shop.indexed)}
 
 
+@pytest.mark.slow
 @virtual
 async def test_backlog_that_has_expired_raises_an_alarm():
     async with cluster(2, config=CONFIG) as net:
@@ -223,6 +227,7 @@ async def test_last_node_to_stop_reports_the_backlogs_that_it_was_keeping():
         assert last.alarms == {"messages_abandoned": len(ORDERS) - len(shop.indexed)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("repeats", [1, 100_000], ids=["small", "large"])
 @virtual
 async def test_backlog_outlasts_a_rolling_update_of_all_peers(repeats):
@@ -350,6 +355,7 @@ async def test_blocking_iterator_resumes_within_what_it_has_read_ahead(storage):
         assert not shop.alarms
 
 
+@pytest.mark.slow
 @virtual
 async def test_periodic_script_that_times_out_reads_no_old_message_and_raises_no_alarm():
     async def run():
@@ -406,6 +412,7 @@ async def test_iterator_that_was_closed_leaves_no_backlog(storage):
         assert not shop.alarms
 
 
+@pytest.mark.slow
 async def test_sqlite_store_keeps_the_backlog_of_a_single_node(tmp_path):
     release = asyncio.Event()
     handled, mailed = [], []

@@ -60,6 +60,7 @@ async def publish(node):
         await asyncio.sleep(INTERVAL_S)
 
 
+@pytest.mark.slow
 @matrix(
     crashes=[False, True],
     options=[{}, {"order": "fifo"}],
@@ -79,6 +80,7 @@ async def test_gets_what_the_caches_hold_and_reports_the_rest(crashes, options):
         assert audit.alarms["tree_ids_missed"] == audit.node.stats()["tree_ids_missed"] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("crashes", [False, True])
 @virtual
 async def test_gets_what_only_a_store_holds(crashes):
@@ -93,6 +95,7 @@ async def test_gets_what_only_a_store_holds(crashes):
         assert not audit.alarms
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_disk", [False, True])
 @pytest.mark.parametrize(("outage_s", "expected"), [(3_000, 5), (3_700, 0)])
 @virtual
@@ -108,6 +111,7 @@ async def test_reports_a_publisher_that_every_peer_has_forgotten(has_disk, outag
         assert audit.alarms["tree_ids_missed"] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("revealed_after_s", "expected"), [(100, 5), (RECOUNT_WINDOW_S + 100, 10)])
 @virtual
 async def test_loss_that_soon_turns_into_a_gap_raises_one_alarm(revealed_after_s, expected):
@@ -130,6 +134,7 @@ async def test_loss_that_soon_turns_into_a_gap_raises_one_alarm(revealed_after_s
         assert audit.alarms["tree_ids_missed"] == expected
 
 
+@pytest.mark.slow
 @virtual
 async def test_quiet_outage_raises_no_alarm_and_repeats_nothing():
     async with cluster(2, config=CONFIG) as net:
@@ -159,6 +164,7 @@ async def test_iterator_beside_a_subscriber_starts_with_new_messages():
         assert audit.handled[:3] == EVENTS[2:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_disk", [False, True])
 @virtual
 async def test_maps_and_subscribers_with_on_gap_raise_no_alarm(has_disk):
@@ -194,6 +200,7 @@ async def test_only_replica_of_a_group_runs_what_is_left_and_reports_the_rest():
         assert worker.alarms == {"tree_ids_missed": 2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other_starts", ["before", "after"])
 @virtual
 async def test_group_repeats_no_job_of_a_replica_that_has_come_and_gone(other_starts):

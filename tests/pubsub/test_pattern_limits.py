@@ -18,6 +18,7 @@ async def test_too_many_or_too_long_patterns_are_rejected(pki):
             a.subscribe(["a", "*" * 256])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["unordered", "fifo"])
 async def test_segment_limit_is_shared_by_all_subscriptions_of_a_node(pki, monkeypatch, order):
     monkeypatch.setattr("plumtree_quic.pubsub.registry.MAX_NODE_SEGMENTS", 5)

@@ -305,6 +305,7 @@ async def test_unreadable_message_stays_unacknowledged_and_is_fetched_on_replay(
         assert stats(b, "sealed_unreadable") == (1,)
 
 
+@pytest.mark.slow
 @virtual
 async def test_replay_reports_a_key_that_no_member_has(net_of):
     async with net_of(2, "c") as net:

@@ -60,6 +60,7 @@ async def test_dry_run_publishes_nothing():
         assert [each for each in await take_all(everything) if each.topic != "failed"] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dry_run", [False, True])
 @virtual
 async def test_invalid_letters_and_arguments_are_rejected(dry_run):

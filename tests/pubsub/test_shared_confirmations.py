@@ -69,6 +69,7 @@ async def test_concurrent_calls_share_one_query():
         assert [(frame.seq, frame.last) for _, frame in queries] == [(2, 1_001)]
 
 
+@pytest.mark.slow
 @virtual
 async def test_loop_of_calls_waits_only_for_the_network():
     async with cluster(3) as net:
@@ -78,6 +79,7 @@ async def test_loop_of_calls_waits_only_for_the_network():
         assert not any(each.stats()["frames_throttled"] for each in net)
 
 
+@pytest.mark.slow
 @virtual
 async def test_loop_on_one_receipt_is_paced_instead_of_refused():
     async with cluster(2) as (shop, other):
@@ -108,6 +110,7 @@ async def test_relayed_calls_of_several_publishers_fit_the_readers_quota():
         assert not any(each.stats()["frames_throttled"] for each in nodes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "lacking", [range(1, 120), range(90, 201), range(77, 78)], ids=["oldest", "newest", "one"]
 )
@@ -135,6 +138,7 @@ async def test_large_message_does_not_fail_the_calls_around_it():
     assert [isinstance(each, NotCovered) for each in results] == [False, True, False]
 
 
+@pytest.mark.slow
 @virtual
 async def test_retries_are_shared_and_succeed_once_a_silent_member_is_back():
     async with cluster(3) as net:
@@ -150,6 +154,7 @@ async def test_retries_are_shared_and_succeed_once_a_silent_member_is_back():
     assert 0 < counts[True] < 80
 
 
+@pytest.mark.slow
 @virtual
 async def test_calls_for_one_member_do_not_wait_for_a_silent_one():
     async with cluster(3) as net:

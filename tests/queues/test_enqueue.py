@@ -91,6 +91,7 @@ def test_invalid_declaration_is_rejected(change, text):
         Queue(**arguments | change)
 
 
+@pytest.mark.slow
 @virtual
 async def test_invalid_call_is_rejected_before_anything_is_sent():
     now = datetime.datetime.fromtimestamp(time.time(), datetime.UTC)
@@ -142,6 +143,7 @@ async def test_roles_need_their_identity_and_the_queues_options():
 # --- with keepers ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @virtual
 async def test_confirmed_job_outlives_its_publisher_and_a_keeper():
     queue = Queue("jobs/charge", str, publishers="api", workers="billing", group="billing")
@@ -158,6 +160,7 @@ async def test_confirmed_job_outlives_its_publisher_and_a_keeper():
         assert ran == ["tea"]
 
 
+@pytest.mark.slow
 @virtual
 async def test_delay_and_time_are_honored():
     async with shop() as (_, _, api, ran):
@@ -171,6 +174,7 @@ async def test_delay_and_time_are_honored():
             assert ran == expected
 
 
+@pytest.mark.slow
 @virtual
 async def test_only_the_keepers_count_a_confirmed_job_as_scheduled():
     async with shop() as (_, keepers, api, _):
@@ -180,6 +184,7 @@ async def test_only_the_keepers_count_a_confirmed_job_as_scheduled():
         assert kept(api).next_due_s is None
 
 
+@pytest.mark.slow
 @virtual
 async def test_worker_that_stops_after_the_keepers_reports_no_confirmed_sleeping_job_as_lost():
     async with cluster(1) as net:
@@ -213,6 +218,7 @@ async def test_worker_can_pass_on_the_headers_of_a_delayed_job():
         assert seen == [{"tenant", DUE_HEADER}, {"tenant"}]
 
 
+@pytest.mark.slow
 @virtual
 async def test_too_few_keepers_is_not_sent_but_silent_keepers_are_unknown():
     async with shop() as (net, keepers, api, ran):
@@ -264,6 +270,7 @@ async def test_timeout_covers_the_wait_and_the_confirmation_together():
         assert time.monotonic() - started_at == pytest.approx(5, abs=0.1)
 
 
+@pytest.mark.slow
 @virtual
 async def test_stalled_disk_tells_a_sent_job_from_an_unsent_one():
     async with shop() as (net, _, _, ran):
@@ -284,6 +291,7 @@ async def test_stalled_disk_tells_a_sent_job_from_an_unsent_one():
         assert ran == ["first", "sent"]
 
 
+@pytest.mark.slow
 @virtual
 async def test_stopping_node_tells_a_sent_job_from_an_unsent_one():
     async with shop() as (net, keepers, api, _):
@@ -298,6 +306,7 @@ async def test_stopping_node_tells_a_sent_job_from_an_unsent_one():
                 await call
 
 
+@pytest.mark.slow
 @virtual
 async def test_one_callers_timeout_or_cancellation_does_not_pause_the_queue():
     async with shop() as (net, keepers, api, _):
@@ -309,6 +318,7 @@ async def test_one_callers_timeout_or_cancellation_does_not_pause_the_queue():
         await CHARGES.enqueue(api, "next")
 
 
+@pytest.mark.slow
 @virtual
 async def test_full_keepers_pause_the_queue():
     async with cluster(0) as net:
@@ -333,6 +343,7 @@ async def test_full_keepers_pause_the_queue():
 # --- delays ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @virtual
 async def test_delay_must_end_before_the_certificate_does(monkeypatch):
     async with cluster(0) as net:
@@ -351,6 +362,7 @@ async def test_delay_must_end_before_the_certificate_does(monkeypatch):
             await LOCAL.enqueue(api, "job", delay=23 * 3_600 + 10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("queue", [CHARGES, LOCAL], ids=["keepers", "no keepers"])
 @virtual
 async def test_too_many_sleeping_jobs_stop_only_delays(queue):
@@ -368,6 +380,7 @@ async def test_too_many_sleeping_jobs_stop_only_delays(queue):
         await queue.enqueue(api, "again", delay=1)
 
 
+@pytest.mark.slow
 @virtual
 async def test_letters_replays_and_retries_of_a_delayed_job_are_not_checked(monkeypatch):
     async with cluster(0) as net:
@@ -413,6 +426,7 @@ async def test_delayed_job_shares_its_bundle_only_with_little_else():
 # --- without keepers ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @virtual
 async def test_jobs_wait_in_memory_for_a_worker_that_has_never_run(caplog):
     async with cluster(0) as net:

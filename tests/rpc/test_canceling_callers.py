@@ -53,6 +53,7 @@ class Fleet:
         return {reason: count for reason, count in stats.failed.items() if count}
 
 
+@pytest.mark.slow
 @matrix(warm_up=[0, 30], latency_s=[0.02, 0.3], ci=[(0, 0.3), (30, 0.02)])
 @virtual
 async def test_hung_member_is_avoided(latency_s, warm_up):
@@ -67,6 +68,7 @@ async def test_hung_member_is_avoided(latency_s, warm_up):
         assert fleet.calls[0]
 
 
+@pytest.mark.slow
 @virtual
 async def test_early_cancellations_cost_a_member_nothing():
     async with Fleet(0.5).running() as fleet:
@@ -78,6 +80,7 @@ async def test_early_cancellations_cost_a_member_nothing():
         assert fleet.failures() == {"canceled": 20}
 
 
+@pytest.mark.slow
 @virtual
 async def test_overdue_cancellations_count_as_timeouts():
     async with Fleet(0.02).running() as fleet:

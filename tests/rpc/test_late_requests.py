@@ -129,6 +129,7 @@ def test_calls_that_timed_out_do_not_count_as_slow():
     run(test)
 
 
+@pytest.mark.slow
 def test_quick_calls_are_forgotten():
     async def test(service):
         await service.warm_up(0.1, *[6] * 32)

@@ -144,6 +144,7 @@ async def test_worker_directories_are_private(pki, listen, tmp_path):
             assert each.stat().st_mode & 0o777 == 0o700
 
 
+@pytest.mark.slow
 async def test_restarted_worker_finds_only_its_own_messages(pki, listen, tmp_path):
     def start():
         return worker(pki, listen, state_dir=tmp_path, config=STORED)

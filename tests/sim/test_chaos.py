@@ -182,6 +182,7 @@ def test_checker_detects_a_node_that_recovers_no_state(monkeypatch):
     assert any(violations)
 
 
+@pytest.mark.slow
 def test_checker_detects_out_of_order_delivery(monkeypatch):
     violations = violations_with(
         monkeypatch, HoldBackQueue, "put",

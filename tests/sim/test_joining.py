@@ -72,6 +72,7 @@ def non_neighbor_of(cluster, name):
 # --- simultaneous joins ---------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("preset", "nodes"), rest_slow([("lan", 24), ("wan", 24), ("large_cluster", 24)])
 )

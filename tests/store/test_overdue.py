@@ -168,6 +168,7 @@ def test_unacknowledged_messages_outlive_their_stream(rig, now_ms):
                 assert db.execute(f"SELECT * FROM {table}").fetchall() == []
 
 
+@pytest.mark.slow
 def test_acknowledged_ranges_do_not_grow_with_the_overdue_messages(rig):
     store = rig.open(retention_s=0)
     rig.subscribe()
@@ -216,6 +217,7 @@ def test_number_of_messages_is_not_limited_by_default(rig):
     assert rig.stat("messages") == 101_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic_count", [1, 16])
 def test_flood_of_empty_messages_stays_within_both_budgets(topic_count):
     budget = 1 << 20
@@ -244,6 +246,7 @@ def test_flood_of_empty_messages_stays_within_both_budgets(topic_count):
     assert used < 2 * budget
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_both_stores_keep_the_same_messages(tmp_path, monkeypatch, seed):
     # SQLite holds no decoded topics, so it does not charge for them.

@@ -212,6 +212,7 @@ async def test_invalid_arguments_raise_config_error():
         cluster(27)
 
 
+@pytest.mark.slow
 def test_pytest_plugin_is_standalone_and_imports_the_node_lazily(tmp_path):
     (tmp_path / "test_service.py").write_text(
         "import sys\n"
@@ -235,6 +236,7 @@ def test_pytest_plugin_is_standalone_and_imports_the_node_lazily(tmp_path):
     assert "2 passed" in done.stdout, done.stdout
 
 
+@pytest.mark.slow
 def test_keepers_are_started_for_queues_with_the_same_keepers():
     mail = Queue("mail", str, publishers="api", workers="mailer", keepers="vault")
     bills = Queue("bills", int, publishers="api", workers="billing", keepers="vault")

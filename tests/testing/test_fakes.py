@@ -129,6 +129,7 @@ def test_fake_nodes_work_in_virtual_time_and_need_a_loop():
         fake_nodes()
 
 
+@pytest.mark.slow
 async def test_fakes_with_a_store_can_declare_a_group():
     web, billing = fake_nodes(2, store=True)
     web.keep_for("billing", topics="charges", replicas="/node/b")

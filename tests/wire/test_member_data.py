@@ -38,6 +38,7 @@ def test_anything_but_a_json_object_is_read_as_empty(packed):
     assert read_data(packed) == {}
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=60) | st.from_regex(r'\{"a":[][{}0-9eE.,:"-]{0,12}\}').map(str.encode))
 def test_received_data_can_always_be_serialized_again(packed):
     json.dumps(read_data(packed), allow_nan=False)

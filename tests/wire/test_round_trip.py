@@ -382,6 +382,7 @@ def test_call_round_trips(call):
     assert wire.read_call(wire.pack_call(call)) == call
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(st.lists(MESSAGES[IHave] | MESSAGES[Digest], max_size=20), st.integers(1, 8))
 def test_origin_indexes_round_trip_across_table_resets(messages, limit):

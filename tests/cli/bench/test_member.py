@@ -141,6 +141,7 @@ def test_malformed_report_gives_a_printable_one_line_error(more):
     assert str(caught.value).isprintable()
 
 
+@pytest.mark.slow
 def test_waiting_member_exits_on_sigterm(files):
     options = ("--nodes=2", "--listen=127.0.0.1:0", *identity(files, "a"))
     with subprocess.Popen(

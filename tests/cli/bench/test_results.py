@@ -149,6 +149,7 @@ def test_victims_and_the_command_itself_are_not_other_programs():
     assert result["cpu_other_programs"] == 0
 
 
+@pytest.mark.slow
 def test_plot_warns_of_other_programs(tmp_path):
     draw(aggregate(PACED, 2, [on_cpus("a cpus 3", 20)]), tmp_path / "plot.svg")
     assert "Other programs used about 75%" in (tmp_path / "plot.svg").read_text()

@@ -114,6 +114,7 @@ async def echo(request):
     return request.payload
 
 
+@pytest.mark.slow
 @scenario(StateUpdates, Records, RecordsRequest)
 async def test_members_update_their_metadata_in_a_loop(meter):
     async with cluster(5) as net:
@@ -313,6 +314,7 @@ async def test_thousands_of_keys_cross_one_link(meter):
     await read_private_topics_through_a_hub(publishers="abcdefgij", readers="hr")
 
 
+@pytest.mark.slow
 @scenario(KeyRequest, KeyReply)
 def test_reader_wants_a_full_keyring_at_once(meter):
     reader, holder = node("reader"), node("holder")
@@ -334,6 +336,7 @@ async def test_keys_are_relayed_as_fast_as_a_reader_may_ask(meter):
     assert meter.received[RelayedKeyRequest] > 2 * IDENTITY_LIMIT[1]
 
 
+@pytest.mark.slow
 @scenario(KeyRequest, KeyReply, StateUpdates, Records, RecordsRequest)
 async def test_policy_reloads_in_a_loop_rotate_the_keys(meter, tmp_path):
     (path := tmp_path / "policy").write_text(policy_text("ab"))

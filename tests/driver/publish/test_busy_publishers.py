@@ -67,6 +67,7 @@ def unpenalized(nodes, also=()):
     assert count() == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("publisher_count", [1, 4])
 @virtual
 async def test_relayed_publishers_together_stay_within_one_links_quota(publisher_count):
@@ -86,6 +87,7 @@ async def test_relayed_publishers_together_stay_within_one_links_quota(publisher
     assert (stats["frames_throttled"], stats["lanes_paused"]) == (0, 0)
 
 
+@pytest.mark.slow
 @virtual
 async def test_publisher_below_its_share_is_not_delayed_by_a_busy_one():
     async with cluster(3) as (busy, calm, reader):
@@ -98,6 +100,7 @@ async def test_publisher_below_its_share_is_not_delayed_by_a_busy_one():
     assert max(delays[1:]) < 0.001
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "work_s"), [(3, SCALE / 1_000), (1, 0.0)], ids=["several", "one"]
 )

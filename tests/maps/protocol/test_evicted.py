@@ -108,6 +108,7 @@ def test_value_cannot_be_marked_as_evicted():
         read_page(attributed + marked + pack_items([("a", OLD)]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reads_marks", [True, False])
 def test_hashes_converge_whatever_the_copies_have_missed(reads_marks):
     for seed in range(40):

@@ -237,6 +237,7 @@ def test_many_identities_need_no_scan_per_bundle_and_are_forgotten():
     assert len(cache._by_size.heap) < 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pattern", ["one stream", "many streams", "gaps", "an epoch each"])
 @pytest.mark.parametrize("count", [1, 300])
 def test_flood_of_empty_messages_stays_within_the_byte_limit(pattern, count):

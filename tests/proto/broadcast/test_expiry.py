@@ -213,6 +213,7 @@ def low_limit(monkeypatch):
     monkeypatch.setattr(expiry, "DEPARTED_TARGET", 90)
 
 
+@pytest.mark.slow
 @pytest.mark.threat("sybil")
 def test_only_the_newest_1000_departed_instances_are_tracked():
     """One identity publishes from 2,500 short-lived instances. A node tracks at most the newest

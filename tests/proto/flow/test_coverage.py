@@ -336,6 +336,7 @@ def test_finished_queries_release_their_keys(monkeypatch):
     assert keys == b"".join(prefixes("z", "me"))
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(st.data())
 def test_wide_query_finds_every_reachable_node_once(data):

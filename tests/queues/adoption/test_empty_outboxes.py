@@ -58,6 +58,7 @@ async def test_unreadable_store_is_not_empty(site, content):
     assert states(site) == []
 
 
+@pytest.mark.slow
 async def test_node_without_an_instance_name_notices_a_returning_sibling(site, monkeypatch):
     monkeypatch.setattr(adoption, "SCAN_INTERVAL_S", 0.01)
     monkeypatch.setattr(adoption, "ADOPTION_DELAY_S", 0.0)

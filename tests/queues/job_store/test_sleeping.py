@@ -73,6 +73,7 @@ def offers(monkeypatch):
 # --- alarms ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("had_worker", [False, True])
 @virtual
 async def test_queue_without_workers_raises_the_alarm_only_once_a_job_is_due(had_worker, caplog):
@@ -112,6 +113,7 @@ async def test_ordinary_job_raises_the_alarm_beside_older_sleeping_ones():
         assert (*state(keeper)[:2], round(kept(keeper).oldest_s)) == (1, 5, 10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("padding", [0, LARGE])
 @virtual
 async def test_times_of_private_jobs_are_read_even_if_the_key_is_late(padding, tmp_path):
@@ -133,6 +135,7 @@ async def test_times_of_private_jobs_are_read_even_if_the_key_is_late(padding, t
         assert state(keeper) == (0, 1, "")
 
 
+@pytest.mark.slow
 @virtual
 async def test_retries_sleep_at_keepers_until_their_workers_are_replaced(monkeypatch):
     monkeypatch.setattr(answers, "MAX_RETRIES", 3)
@@ -202,6 +205,7 @@ async def test_publisher_without_workers_warns_only_if_its_sleeping_jobs_end_wit
             await nodes[1].__aexit__(None, None, None)
 
 
+@pytest.mark.slow
 @virtual
 async def test_keeper_polls_slowly_but_follows_new_due_and_canceled_jobs_at_once(offers):
     async with cluster(0) as net:
@@ -230,6 +234,7 @@ async def test_keeper_polls_slowly_but_follows_new_due_and_canceled_jobs_at_once
         assert (inside.group_stats(worker.node)[0].scheduled, state(keeper)) == (0, (0, 0, ""))
 
 
+@pytest.mark.slow
 @virtual
 async def test_canceled_job_never_runs_and_leaves_its_publisher():
     async with cluster(0) as net:
@@ -247,6 +252,7 @@ async def test_canceled_job_never_runs_and_leaves_its_publisher():
         assert (vault.missing, +vault.losses) == ([1], {})
 
 
+@pytest.mark.slow
 @virtual
 async def test_publisher_hears_that_too_many_jobs_sleep_and_forgets_it():
     async with cluster(0, config=PlumtreeConfig.lan(group_max_messages=800)) as net:
@@ -266,6 +272,7 @@ async def test_publisher_hears_that_too_many_jobs_sleep_and_forgets_it():
 # --- survival -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @scaled("count", ci=25, soak=100)  # more ranges than an answer holds
 @virtual
 async def test_delayed_jobs_among_ordinary_ones_survive_every_restart(monkeypatch, count):
@@ -294,6 +301,7 @@ async def test_delayed_jobs_among_ordinary_ones_survive_every_restart(monkeypatc
         assert vault.counts("pending") == vault.counts("scheduled") == [0, 0]
 
 
+@pytest.mark.slow
 @virtual
 async def test_publisher_leaves_confirmed_sleeping_jobs_to_the_keepers(monkeypatch):
     monkeypatch.setattr(ledger, "MAX_RANGES", 5)
@@ -316,6 +324,7 @@ async def test_publisher_leaves_confirmed_sleeping_jobs_to_the_keepers(monkeypat
         assert (vault.missing, vault.repeats, +vault.losses) == ([], 0, {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("store", [None, Disk])
 @virtual
 async def test_retention_counts_from_the_due_time(store):
@@ -338,6 +347,7 @@ async def test_retention_counts_from_the_due_time(store):
         assert shop.calls == [1]
 
 
+@pytest.mark.slow
 @virtual
 async def test_group_with_only_sleeping_jobs_is_not_taken_for_hung_and_loses_none():
     async with cluster(
@@ -356,6 +366,7 @@ async def test_group_with_only_sleeping_jobs_is_not_taken_for_hung_and_loses_non
         assert (shop.missing, shop.repeats, +shop.losses) == ([], 0, {})
 
 
+@pytest.mark.slow
 @virtual
 async def test_longest_delay_and_longest_retries_fit_in_a_publishers_outbox():
     async def fail(_worker, _message):
@@ -386,6 +397,7 @@ async def test_longest_delay_and_longest_retries_fit_in_a_publishers_outbox():
         assert (len(await web.failed("g")), +shop.losses) == (1, {})
 
 
+@pytest.mark.slow
 @virtual
 async def test_young_default_group_without_workers_is_kept_for_its_delayed_job():
     async with cluster(0) as net:
@@ -404,6 +416,7 @@ async def test_young_default_group_without_workers_is_kept_for_its_delayed_job()
         assert (shop.calls, +shop.losses) == ([0], {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_revoked", [False, True])
 @pytest.mark.parametrize("is_deployed", [False, True])
 @virtual
@@ -442,6 +455,7 @@ async def test_job_whose_certificate_ends_runs_or_is_listed(is_revoked, is_deplo
 # --- poison ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay_s", [0, 20])
 @virtual
 async def test_poison_takes_three_crashes_behind_sleeping_jobs(delay_s, offers, monkeypatch):

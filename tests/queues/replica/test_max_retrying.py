@@ -48,6 +48,7 @@ async def test_invalid_options_are_rejected(options, error):
             net[0].subscriber("orders", print, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("max_retrying", "handled_count"), [(0, 0), (1, 0), (2, 8)])
 @virtual
 async def test_healthy_jobs_pass_up_to_max_retrying_failing_ones(max_retrying, handled_count):
@@ -127,6 +128,7 @@ async def strand_a_retry(net):
     return worker
 
 
+@pytest.mark.slow
 @virtual
 async def test_call_that_holds_up_a_retry_is_reported():
     async with cluster(1) as net:

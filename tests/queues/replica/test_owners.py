@@ -596,6 +596,7 @@ async def test_non_reader_reports_a_backlog_at_most_once_and_not_if_it_is_kept(
         assert green.losses["group_dropped_declined"] == (40 if group_kind == "plain" else 0)
 
 
+@pytest.mark.slow
 @virtual
 async def test_stalled_large_message_does_not_hold_up_a_new_replica():
     async with cluster(1, config=LARGE) as net:

@@ -197,6 +197,7 @@ def test_password_for_an_unencrypted_key_is_rejected(pki):
     assert "not encrypted" in error_for(pki.node("a"), pki, key_password="secret")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("key_type", "named"),
     [

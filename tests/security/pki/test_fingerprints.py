@@ -55,6 +55,7 @@ def test_certificate_with_a_negated_ecdsa_signature_stays_denied(key_type):
     check_both_are_denied(pki, issued, with_signature(issued, negated))
 
 
+@pytest.mark.slow
 def test_certificate_with_a_shortened_rsa_signature_stays_denied():
     pki = Pki(key_type="rsa2048")
     certs = (pki.node("a", rsa_pss=True).cert for _ in itertools.count())

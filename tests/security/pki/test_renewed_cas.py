@@ -101,6 +101,7 @@ def test_cross_signed_ca_survives_the_removal_of_either_root(remaining):
     assert verdicts(cache, one) == [GOOD] * 4
 
 
+@pytest.mark.slow
 def test_worse_chains_do_not_displace_a_valid_one():
     upper = PKI.authority("upper", not_after=at(hours=9))
     one = member(issuer=issuing(issuer=upper, not_after=at(hours=9)))

@@ -3,6 +3,8 @@
 import itertools
 from types import SimpleNamespace
 
+import pytest
+
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.keys import MAX_AUDIENCE_BYTES, PUBLIC, Audience, Provenance
 from plumtree_quic.security.private import audiences
@@ -42,6 +44,7 @@ def test_audience_stays_small_enough_for_a_grant():
     assert republished(written, current) == written
 
 
+@pytest.mark.slow
 def test_retry_adds_exactly_the_workers_that_may_read_now():
     """Only the first two members are known, so the others depend on the patterns."""
     own, known, *_ = MEMBERS

@@ -139,6 +139,7 @@ def test_default_group_that_has_been_plain_returns_as_a_new_one():
     assert table.current() == [notice]
 
 
+@pytest.mark.slow
 def test_live_group_replaces_the_one_that_has_been_gone_longest():
     directory = Directory(STREAM[0])
     process = (member_key(WORKER), 1)
