@@ -167,7 +167,7 @@ def test_flood_from_many_addresses_is_bounded_counted_and_hides_no_member():
         log.flush(now)
         for number in range(6_000):
             log.record(REJECTED, {"address": address(number // 2)}, now)
-        assert len(log._limiter._unauthenticated._windows) <= burst + 1
+        assert len(log._limiter._unauthenticated.windows) <= burst + 1
         assert log.record(REJECTED, {"peer": A, "address": address(1)}, now)
         assert log.record("identity.conflict", {"address": address(1)}, now)
     log.flush(now, is_final=True)
