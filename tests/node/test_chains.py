@@ -252,6 +252,9 @@ async def test_group_gets_messages_after_the_old_ca_is_revoked(tmp_path, durable
             while not received:
                 await a.broadcast(b"before", "jobs")
                 await asyncio.sleep(0.05)
+            # The worker would reject an earlier job after the revocation, and strand it.
+            while durable and await a.pending("workers"):
+                await asyncio.sleep(0.05)
         await renew(site, a, b, new)
         site.revoke(site.old)
         reload(a, b)
