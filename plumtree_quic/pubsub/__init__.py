@@ -36,7 +36,7 @@ A durable subscription delivers at least once
   It fails if an unread message was evicted           catchup.py                   _skip_to
 Losses are reported
   A backlog that cannot be handed over is counted     handover.py                  report
-  So is one that no subscriber claims in time         resumption.py                expire_backlogs
+  So is one that no subscriber claims in time         resumption.py                due_ticks
   A node that has lost messages calls `on_gap`        subscribers.py               on_losses
   So does one that was away for too long              absence.py                   on_event
 Private messages stay private

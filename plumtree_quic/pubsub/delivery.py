@@ -11,10 +11,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from functools import partial
 from operator import attrgetter, methodcaller
-
-import attrs
 
 from plumtree_quic import wire
 from plumtree_quic.api.message import Message
@@ -34,14 +31,12 @@ from plumtree_quic.errors import (
 )
 from plumtree_quic.ids import MemberKey, member_key
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages.absences import SavedBacklogs
 from plumtree_quic.messages.keys import KeyRef
 from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.observe.clock_skew import ClockSkewDetector
 from plumtree_quic.observe.windows import WINDOW_S
 from plumtree_quic.proto.effects import Missed
 from plumtree_quic.pubsub.backpressure import SubscriberBackpressure
-from plumtree_quic.pubsub.bookmark import pop_bookmark
 from plumtree_quic.pubsub.catchup import CatchUp, Cursor
 from plumtree_quic.pubsub.chunks import ChunkBuffer
 from plumtree_quic.pubsub.encryption import Decrypter, check_may_read
@@ -49,11 +44,11 @@ from plumtree_quic.pubsub.ordering import Ordering
 from plumtree_quic.pubsub.reassembly import Reassembler
 from plumtree_quic.pubsub.registry import SubscriptionRegistry
 from plumtree_quic.pubsub.reordering import Reordering
-from plumtree_quic.pubsub.resumption import Resumption
 from plumtree_quic.pubsub.startup_log import StartupLog
 from plumtree_quic.pubsub.subscription import (
     AnySubscription,
     OrderedSubscription,
+    Restriction,
     Subscription,
     close_durable,
     count_reordered,
@@ -78,6 +73,7 @@ class Delivery(Feature):
         delivered: the number of messages received from other nodes, excluding large ones.
         rejected: the rejected messages of each partly accepted bundle. Usually empty.
         clock_skew: estimates the clock skew of other members from their message timestamps.
+        delegate_restriction: keeps what a restart fetches for subscribers from the delegate.
         topic_listeners: empty unless a live page is served, so that other nodes count nothing.
     """
 
@@ -92,8 +88,6 @@ class Delivery(Feature):
         key_client: KeyClient,
         recovered: Recovered,
         on_missed: Callable[[Missed], None],
-        saved_backlogs: SavedBacklogs | None,
-        is_name_stable: bool,
     ) -> None:
         self._on_missed = on_missed
         self._state = state
@@ -106,11 +100,11 @@ class Delivery(Feature):
         self.rejected = streams.rejected
         self.key_client = key_client
         store = self._store = state.store
-        self._started_at = time.monotonic()
+        self.started_at = time.monotonic()
         # Both offsets start at the end of the store. `live_offset` is the next one to deliver.
-        self._startup_offset = self.live_offset = store.head if store is not None else 1
+        self.startup_offset = self.live_offset = store.head if store is not None else 1
         self.subscriptions = SubscriptionRegistry(asyncio.get_running_loop())
-        self.startup_log = StartupLog(state.node_id, config.max_message_size, self._started_at)
+        self.startup_log = StartupLog(state.node_id, config.max_message_size, self.started_at)
         self._resumed_late = 0
         self.backpressure = SubscriberBackpressure(driver.backlog_gate)
         validate = callbacks.accepts if callbacks.has_validate else None
@@ -148,24 +142,13 @@ class Delivery(Feature):
             missed=MissedMessages(driver),
             subscriptions=self.subscriptions,
             keyless=self._deferred.keys,
-            sort_until=self._startup_offset,
+            sort_until=self.startup_offset,
             has_been_away=bool(recovered.streams),
         )
         if store is not None:
             stream_keys = frozenset(stream.key for stream in recovered.streams)
-            self._reassembler.recover(store, stream_keys, self._startup_offset)
-        self._bookmark, saved_backlogs = pop_bookmark(store, saved_backlogs)
-        self.resumption = Resumption(
-            callbacks.failures,
-            config.message_cache_ttl,
-            is_name_stable,
-            callbacks.has_on_deliver,
-            saved_backlogs,
-        )
-        streams.set_successor(self.resumption)
-        self.resumption.on_change = self.update_startup_log
-        self._serves_clients = False
-        self.before_close: Callable[[AnySubscription, bool], None] | None = None
+            self._reassembler.recover(store, stream_keys, self.startup_offset)
+        self.delegate_restriction: Restriction | None = None
         self.delivered = 0
         self._oversized = 0
         self.clock_skew = ClockSkewDetector(WINDOW_S)
@@ -302,7 +285,7 @@ class Delivery(Feature):
         self.ordering.schedule_release()
 
     def _notify_delegate(self, stored: StoredBundle, messages: Sequence[Message]) -> None:
-        if self.resumption.is_for_delegate(stored):
+        if self.delegate_restriction is None or not self.delegate_restriction.excludes(stored):
             for message in messages:
                 self._callbacks.call("on_deliver", message)
 
@@ -357,7 +340,7 @@ class Delivery(Feature):
         latency_s = time.time() - stored.bundle.signed_at / 1000
         self.clock_skew.on_message(stored.origin, latency_s, now)
         # Ignore messages sent before this node started, allowing 1 ms for timestamp rounding.
-        if latency_s <= now - self._started_at + 0.001:
+        if latency_s <= now - self.started_at + 0.001:
             measures = self._state.measures
             measures.delivery_latency.observe(latency_s if latency_s > 0.0 else 0.0, count)
             measures.message_hops.observe(stored.hop, count)
@@ -421,44 +404,7 @@ class Delivery(Feature):
 
     # --- subscriptions --------------------------------------------------------------------------
 
-    def subscribe(
-        self, options: SubscribeOptions, *, is_registered: bool = False, from_start: bool = False
-    ) -> AnySubscription:
-        """Open a subscription (see `Node.subscribe`) where it stopped in the last shutdown.
-
-        Args:
-            is_registered: whether it belongs to a subscriber that was registered before the start.
-            from_start: whether it was open on the previous process, even if it left no backlog.
-        """
-        resumption = self.resumption
-        reader = resumption.readers.describe(options, is_registered=is_registered)
-        backlog = resumption.find_backlog(reader)
-        from_start = (from_start or backlog is not None) and not options.name
-        offset = None
-        if (entry := resumption.saved_entry(backlog)) is not None:
-            offset = entry.start
-        elif is_registered and not options.reads_from_store:
-            offset = self._bookmark if resumption.saved is None else resumption.saved.offset
-        elif from_start and options.reads_from_store:
-            offset = self._startup_offset
-        if offset is not None:
-            options = attrs.evolve(options, reads_from_store=True, when_full="wait")
-        must_replay = from_start and offset is None
-        if must_replay and options.uid is None:
-            # The replay comes all at once, which says nothing about the reader's speed.
-            count, size = self.startup_log.totals()
-            options = attrs.evolve(
-                options, buffer=options.buffer + count, buffer_bytes=options.buffer_bytes + size
-            )
-        on_opened = partial(resumption.on_opened, reader=reader)
-        subscription = self.open(options, offset, on_opened, is_replayed=must_replay)
-        if options.subscriber is None:
-            subscription.before_close = self.before_close
-        if must_replay:
-            self._replay_startup(subscription, options)
-        return subscription
-
-    def _replay_startup(self, subscription: AnySubscription, options: SubscribeOptions) -> None:
+    def replay_startup(self, subscription: AnySubscription, options: SubscribeOptions) -> None:
         """Pass a new subscription what this process has delivered, or else report the loss."""
         missed_count = self.startup_log.missed_by(subscription)
         if missed_count and options.on_gap is None:
@@ -468,32 +414,16 @@ class Delivery(Feature):
         self.startup_log.replay(subscription)
         self.ordering.schedule_release()
 
-    def expect_clients(self) -> None:
-        """Record the first deliveries for clients that resume. Call this before any arrives."""
-        self._serves_clients = True
-        self.update_startup_log()
-
-    def update_startup_log(self) -> None:
-        """Record deliveries only while a subscription may yet resume. Call this periodically."""
-        log = self.startup_log
-        if self._serves_clients or self.resumption.expects_late_reader():
-            if not log.counts_misses:
-                positions = self.streams.start_positions(from_store=False)
-                log.open(positions, self.delivered + self._reassembler.delivered)
-            log.expire()
-        else:
-            log.close()
+    def open_startup_log(self) -> None:
+        """Start recording the deliveries, for `replay_startup`."""
+        positions = self.streams.start_positions(from_store=False)
+        self.startup_log.open(positions, self.delivered + self._reassembler.delivered)
 
     def incomplete_for(self, subscription: AnySubscription) -> list[tuple[MemberKey, int, int]]:
         """Return (origin, epoch, seq) for each large message that a subscription has a part of."""
         catch_up = self.subscriptions.catch_up_for(subscription)
         chunks = self._reassembler.chunks if catch_up is None else catch_up.chunks
         return list(chunks.incomplete())
-
-    @property
-    def first_position(self) -> tuple[int, float]:
-        """The store offset and the time at which the subscribers of this run began."""
-        return self._bookmark or self._startup_offset, self._started_at
 
     def unread_since(self) -> float:
         """Return the arrival time from which a subscription that closes now misses messages."""
@@ -614,7 +544,7 @@ class Delivery(Feature):
                 first_new_offset=self.live_offset if saved.is_new else saved.start,
                 name=durable_key,
                 acked=Intervals.of(saved.acked),
-                redelivered_below=max(self._startup_offset, first_undelivered),
+                redelivered_below=max(self.startup_offset, first_undelivered),
                 delivered_below=first_undelivered,
             )
         chunk_buffer = self._reassembler.new_buffer()
@@ -676,12 +606,8 @@ class Delivery(Feature):
             yield self._retry_store_reads
         if has_store_readers or self._reassembler.chunks:
             yield self._reassembler.expire
-        if self.resumption.unclaimed:
-            yield self.resumption.expire_backlogs
         if has_store_readers:
             yield self._check_acknowledgments
-        if self.startup_log.counts_misses or self.resumption.expects_late_reader():
-            yield self.update_startup_log
 
     def _retry_store_reads(self) -> None:
         """Retry store reads, in case the disk has recovered from a failure."""
