@@ -15,7 +15,6 @@ from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.net.engine.selection import EngineChoice
 from plumtree_quic.node.access import AccessMonitor
-from plumtree_quic.node.alarms import Alarms
 from plumtree_quic.node.events import Events
 from plumtree_quic.observe.callback_health import HealthIssue
 from plumtree_quic.observe.catch_up import CatchUpMonitor
@@ -47,6 +46,7 @@ from plumtree_quic.proto.effects import (
     MemberUpdated,
 )
 from plumtree_quic.pubsub.delivery import Delivery
+from plumtree_quic.resume.alarms import Alarms
 from plumtree_quic.runtime.expiry import ca_expiries, crl_expiries
 from plumtree_quic.runtime.feature import Feature, Tick
 from plumtree_quic.runtime.reload import Reloader

@@ -26,17 +26,17 @@ A slow subscriber slows its publishers
   Nobody waits for a subscriber that is hung          backlog.py                   is_paced
   A buffer that still overflows obeys `when_full`     api/buffer.py                add
 A graceful restart keeps each subscriber's backlog (its unprocessed messages)
-  It is saved in the store, if there is one           handover.py                  save
-  Without a store on disk, the peers remember it      handover.py                  send
-  Only the same subscriber inherits it                readers.py                   is_heir
-  Other subscribers do not get it again               resumption.py                _restrict
+  It is saved in the store, if there is one           resume/stopping.py           save
+  Without a store on disk, the peers remember it      resume/stopping.py           send
+  Only the same subscriber inherits it                resume/readers.py            is_heir
+  Other subscribers do not get it again               resume/starting.py           _restrict
 A durable subscription delivers at least once
   It resumes at its first unacknowledged message      delivery.py                  _start_catch_up
   It skips the later ones that were acknowledged      catchup.py                   _with_acks
   It fails if an unread message was evicted           catchup.py                   _skip_to
 Losses are reported
-  A backlog that cannot be handed over is counted     handover.py                  report
-  So is one that no subscriber claims in time         resumption.py                due_ticks
+  A backlog that cannot be handed over is counted     resume/stopping.py           report
+  So is one that no subscriber claims in time         resume/starting.py           due_ticks
   A node that has lost messages calls `on_gap`        subscribers.py               on_losses
   So does one that was away for too long              absence.py                   on_event
 Private messages stay private
@@ -62,7 +62,6 @@ The other files:
   and dead letters are in api/retries.py.
 - receipt.py has the `Receipt` of a broadcast, which waits for confirmations.
 - validation.py asks `Delegate.validate` about a bundle that has just arrived.
-- bookmark.py saves the store offset at which a shutdown interrupted the subscribers.
 - startup_log.py replays the first deliveries to iterators and clients that resume a little later.
 - unacked.py tracks how close the store is to evicting unacknowledged messages.
 """

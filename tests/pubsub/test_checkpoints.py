@@ -8,8 +8,8 @@ from plumtree_quic import Gap, testing
 from plumtree_quic.driver.streams import Streams
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages.broadcast import Chunk, Digest, Gossip, IHave, Repair
-from plumtree_quic.node.undelivered import HOLD_GRACE_S
 from plumtree_quic.proto.core import Core
+from plumtree_quic.resume.undelivered import HOLD_GRACE_S
 from plumtree_quic.testing import run_in_virtual_time
 from tests.pubsub import test_graceful
 from tests.pubsub.test_missing_keys import (

@@ -9,8 +9,8 @@ import pytest
 from plumtree_quic import Delegate, Gap, MemoryStore, NodeClosed, NodeId, PlumtreeConfig
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.proto.core import Core
-from plumtree_quic.pubsub.bookmark import set_bookmark
 from plumtree_quic.rates import TokenBucket
+from plumtree_quic.resume.bookmark import set_bookmark
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.testing import cluster
 from tests.rigs import inside

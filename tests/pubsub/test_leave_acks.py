@@ -5,8 +5,8 @@ from collections import Counter
 
 import pytest
 
-from plumtree_quic.node.undelivered import HOLD_GRACE_S
 from plumtree_quic.proto.core import Core
+from plumtree_quic.resume.undelivered import HOLD_GRACE_S
 from plumtree_quic.testing import cluster
 from tests.pubsub.test_graceful import (
     CONFIG,

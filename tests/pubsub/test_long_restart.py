@@ -7,7 +7,7 @@ import pytest
 
 from plumtree_quic import Delegate, MemoryStore, PlumtreeConfig
 from plumtree_quic.messages.broadcast import Digest
-from plumtree_quic.node.alarms import RECOUNT_WINDOW_S
+from plumtree_quic.resume.alarms import RECOUNT_WINDOW_S
 from plumtree_quic.testing import cluster
 from tests.rigs.instances import Disk
 from tests.rigs.marks import matrix

@@ -14,7 +14,7 @@ from plumtree_quic.errors import LocalProtocolError
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.messages.keys import KeyReply, RelayedGrant
 from plumtree_quic.pubsub import reassembly, subscription
-from plumtree_quic.pubsub.bookmark import set_bookmark
+from plumtree_quic.resume.bookmark import set_bookmark
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.store.contract import Committed
 from plumtree_quic.testing import cluster

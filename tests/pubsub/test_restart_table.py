@@ -1,4 +1,4 @@
-"""The table of joins and restarts in proto/broadcast/join/__init__.py, in virtual time."""
+"""The table of joins and restarts in resume/__init__.py, in virtual time."""
 
 import asyncio
 

@@ -17,8 +17,6 @@ from plumtree_quic.messages.maps import Attribution
 from plumtree_quic.observe.losses import LossWatch
 from plumtree_quic.pubsub.encryption import Decrypter
 from plumtree_quic.pubsub.fifo import HoldBackQueue
-from plumtree_quic.pubsub.handover import Handover
-from plumtree_quic.pubsub.readers import Refetched
 from plumtree_quic.queues.adoption import adoption
 from plumtree_quic.queues.job_store.comparisons import Comparisons
 from plumtree_quic.queues.job_store.copies import Copies
@@ -35,6 +33,8 @@ from plumtree_quic.queues.protocol.replica.peer import PeerReplica
 from plumtree_quic.queues.protocol.replica.retries import Retries
 from plumtree_quic.queues.protocol.replica.sleepers import Sleepers
 from plumtree_quic.queues.replica import group, parcels
+from plumtree_quic.resume.readers import Refetched
+from plumtree_quic.resume.stopping import Handover
 from plumtree_quic.security.private import key_wrap, release
 from plumtree_quic.security.private.keyring import Keyring, TopicKey
 from plumtree_quic.store.memory import MemoryStore

@@ -9,7 +9,7 @@ import pytest
 
 from plumtree_quic import MemoryStore, SqliteStore, StoreError, Topic
 from plumtree_quic.api.subscribe import SubscribeOptions
-from plumtree_quic.pubsub.bookmark import pop_bookmark, set_bookmark
+from plumtree_quic.resume.bookmark import pop_bookmark, set_bookmark
 from plumtree_quic.store import memory
 from plumtree_quic.store.contract import ACKED_RUNS_MAX, BOOKMARK_NAME, READERS_MAX
 from plumtree_quic.store.interest import Interest

@@ -7,8 +7,8 @@ message, so the second count would look false, and could also account for an unr
 from collections import Counter, defaultdict
 from unittest import mock
 
-from plumtree_quic.node.alarms import Alarms
 from plumtree_quic.observe.losses import LossWatch
+from plumtree_quic.resume.alarms import Alarms
 
 REASON = "tree_ids_missed"
 

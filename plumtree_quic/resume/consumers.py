@@ -39,8 +39,8 @@ from plumtree_quic.messages.builtin_names import OUTBOX_PREFIX
 from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.proto.effects import Missed
 from plumtree_quic.pubsub.delivery import Delivery
-from plumtree_quic.pubsub.resumption import Resumption
 from plumtree_quic.queues.service import QueueService
+from plumtree_quic.resume.starting import Resumption
 from plumtree_quic.store.contract import BOOKMARK_NAME, MessageStore, StreamKey
 
 if TYPE_CHECKING:

@@ -20,11 +20,11 @@ from plumtree_quic.driver.reported_gaps import RECURRING_REASONS
 from plumtree_quic.driver.streams import Streams
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.signed import Bundle, Range
-from plumtree_quic.node.consumers import Consumers
 from plumtree_quic.observe.losses import Loss, LossWatch
 from plumtree_quic.proto.broadcast.lost_ends import MAX_COUNT
 from plumtree_quic.proto.effects import Missed
-from plumtree_quic.pubsub.resumption import Resumption
+from plumtree_quic.resume.consumers import Consumers
+from plumtree_quic.resume.starting import Resumption
 from plumtree_quic.store.contract import StreamKey
 
 # Messages that peers offer although they are too old to deliver. Most were delivered long ago.

@@ -1,7 +1,7 @@
 """Leaves the backlogs of a stopping node's subscriptions to its next process.
 
 A backlog starts at the first message of each stream that no call has started. The node saves it in
-its store, and unless that is on disk, gives it to its peers. resumption.py is the other side.
+its store, and unless that is on disk, gives it to its peers. starting.py is the other side.
 """
 
 import asyncio
@@ -31,14 +31,14 @@ from plumtree_quic.messages.absences import (
 )
 from plumtree_quic.pubsub.catchup import PAGE_BYTES
 from plumtree_quic.pubsub.delivery import Delivery
-from plumtree_quic.pubsub.readers import Ranges, Reader
-from plumtree_quic.pubsub.resumption import Resumption
 from plumtree_quic.pubsub.subscription import (
     AnySubscription,
     buffered_messages,
     held_messages,
     reordered_messages,
 )
+from plumtree_quic.resume.readers import Ranges, Reader
+from plumtree_quic.resume.starting import Resumption
 from plumtree_quic.runtime.feature import Feature, Tick
 from plumtree_quic.store.contract import MessageStore, Page, StreamKey
 from plumtree_quic.wire.absences import decode_saved_backlogs, encode_saved_backlogs

@@ -2,7 +2,7 @@
 
 Two kinds of messages go only to some subscriptions:
 
-- A backlog (handover.py) goes to the subscriber that left it. It comes from the node's store, or
+- A backlog (stopping.py) goes to the subscriber that left it. It comes from the node's store, or
   else from its peers.
 - The messages of an outage longer than `message_cache_ttl` go to the subscribers that were
   registered before the start, and to the groups that have had no other replica. An iterator starts
@@ -32,8 +32,8 @@ from plumtree_quic.messages.absences import (
 )
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.pubsub.delivery import Delivery
-from plumtree_quic.pubsub.readers import Ranges, Reader, Readers, Refetched, Reread
 from plumtree_quic.pubsub.subscription import AnySubscription
+from plumtree_quic.resume.readers import Ranges, Reader, Readers, Refetched, Reread
 from plumtree_quic.runtime.feature import Feature, Tick
 from plumtree_quic.store.contract import StreamKey
 
