@@ -60,6 +60,11 @@ class Reader:
         )
 
     @property
+    def is_owed_outage(self) -> bool:
+        """Whether it relies on getting what is published while its service is down."""
+        return self.is_registered and self.can_resume and not self.reloads_after_gaps
+
+    @property
     def reloads_after_gaps(self) -> bool:
         """Whether the application recovers from a loss by itself, with `on_gap`."""
         if (subscriber := self.options.subscriber) is not None:

@@ -22,13 +22,11 @@ import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.proto.broadcast.plumtree import Plumtree
-from plumtree_quic.proto.broadcast.streams import FLOOR_KEY, IDENTITY_EPOCH, Origin
+from plumtree_quic.proto.broadcast.streams import CLOCK_SKEW_S, FLOOR_KEY, IDENTITY_EPOCH, Origin
 from plumtree_quic.proto.broadcast.sync.anti_entropy import floor_to_minute
 from plumtree_quic.proto.effects import Effect, FloorMoved, OriginExpired
 
 CHECK_INTERVAL_S = 60.0
-# Tolerated clock skew between nodes.
-CLOCK_SKEW_S = 60.0
 # Nodes run the expiry check at different times, so anti-entropy stops comparing an origin's
 # messages this long before the origin expires.
 EXPIRY_GRACE_S = 3 * CHECK_INTERVAL_S
