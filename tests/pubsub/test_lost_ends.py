@@ -17,7 +17,7 @@ from plumtree_quic.messages.broadcast import (
     Graft,
     IHave,
 )
-from plumtree_quic.proto.broadcast.expiry import CLOCK_SKEW_S
+from plumtree_quic.proto.broadcast.streams import CLOCK_SKEW_S
 from plumtree_quic.testing import cluster
 from tests.rigs import inside
 from tests.rigs.downlink import limit_downlink

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from plumtree_quic import MemoryStore, PlumtreeConfig, StorageConfig
-from plumtree_quic.proto.broadcast.expiry import CLOCK_SKEW_S
+from plumtree_quic.proto.broadcast.streams import CLOCK_SKEW_S
 from plumtree_quic.testing import cluster
 from tests.rigs.durable import Shop, kept, logged, problems, refusal
 from tests.rigs.marks import scaled, sweep
