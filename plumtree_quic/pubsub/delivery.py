@@ -97,6 +97,7 @@ class Delivery(Feature):
         self._callbacks = callbacks
         self._driver = driver
         self.streams = streams
+        self.restarts = driver.restarts
         self.rejected = streams.rejected
         self.key_client = key_client
         store = self._store = state.store
@@ -429,10 +430,13 @@ class Delivery(Feature):
         """Return the arrival time from which a subscription that closes now misses messages."""
         return self._reassembler.chunks.oldest_start(time.monotonic())
 
+    def incomplete(self) -> list[tuple[MemberKey, int, int]]:
+        """Return (origin, epoch, seq) for what has arrived, but lacks a chunk or a key."""
+        return self._reassembler.chunks.incomplete() + self.key_client.keyless()
+
     def held_up(self) -> Iterator[tuple[MemberKey, int, int]]:
-        """Yield (origin, epoch, seq) for what is incomplete, lacks a key or is held back."""
-        yield from self._reassembler.chunks.incomplete()
-        yield from self.key_client.keyless()
+        """Like `incomplete`, but include what a FIFO subscription holds back."""
+        yield from self.incomplete()
         for subscription in self.subscriptions.ordered():
             yield from ((each.origin, each.epoch, each.first) for each in held_ranges(subscription))
 

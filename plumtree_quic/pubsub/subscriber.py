@@ -21,7 +21,6 @@ from plumtree_quic.pubsub.receipt import Receipt
 from plumtree_quic.pubsub.registry import describe_topics
 from plumtree_quic.pubsub.subscription import (
     AnySubscription,
-    buffered_messages,
     close_durable,
     count_messages,
 )
@@ -33,8 +32,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("plumtree_quic")
 
-TakeBacklog = Callable[[AnySubscription, Sequence[Message]], bool]
-"""See `Handover.take`."""
+TakeBacklog = Callable[[AnySubscription, Sequence[Message], Callable[[], list[Message]]], bool]
+"""See `Backlogs.take`."""
 
 
 class NodeSubscriber(SubscriberRunner):
@@ -108,14 +107,18 @@ class NodeSubscriber(SubscriberRunner):
         elif self.subscription is not None:
             self.subscription.close()
 
+    def unstarted(self) -> list[Message]:
+        """Return the messages that have left the subscription, but that no call has started."""
+        queued = [*(message for message, _ in self.queue), *self.batch.copy()]
+        return [each for each in queued if isinstance(each, Message)]
+
     def hand_over(self, take: TakeBacklog) -> None:
-        """Stop, if `take` accepts the messages that no call has started."""
+        """Stop, if `take` accepts the messages that are not finished."""
         if self.subscription is None or self.is_stopped:
             return
         self.is_stopped = True  # first, because a thread may be taking the next message
-        queued = [*(message for message, _ in self.queue), *self.batch.copy()]
-        messages = [each for each in queued if isinstance(each, Message)]
-        self.is_stopped = take(self.subscription, messages + buffered_messages(self.subscription))
+        self.is_stopped = take(self.subscription, self.unstarted(), self.unfinished)
+        self.retrier.keeps_unfinished = self.is_stopped
 
     def report_unprocessed(self, call_count: int = 0, *, is_bookmarked: bool = False) -> None:
         """Report the messages that a shutdown cuts off: `call_count` calls, and any backlog.

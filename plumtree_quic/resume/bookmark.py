@@ -23,12 +23,7 @@ logger = logging.getLogger("plumtree_quic")
 def set_bookmark(
     store: MessageStore, offset: int, readers: Sequence[SubscribeOptions], local: MemberKey
 ) -> None:
-    """Save `offset`, unless it has reached `store.head` (the end of the store).
-
-    If the store evicts later messages before the next start, those for `readers` count as lost.
-    """
-    if offset >= store.head:
-        return
+    """Save `offset`. If the store evicts later messages, those for `readers` count as lost."""
     try:
         store.reader(BOOKMARK_NAME, offset)
     except StoreError as error:
@@ -51,7 +46,7 @@ def pop_bookmark(
 
     The offsets skip what has expired. The store has reported any of that which a reader needed.
     """
-    if store is None or store.head == 1:
+    if store is None or (store.head == 1 and backlogs is None):
         return None, None
     try:
         reader = store.reader(BOOKMARK_NAME)

@@ -12,7 +12,14 @@ from plumtree_quic.api.message import Message
 from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.config.patterns import Topic
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages.absences import Backlog, SubscriberName, digest_of
+from plumtree_quic.messages.absences import (
+    MAX_ABSENCE_TOPICS,
+    MAX_ABSENCE_TOPICS_BYTES,
+    Backlog,
+    SubscriberName,
+    Unread,
+    digest_of,
+)
 from plumtree_quic.pubsub.subscription import AnySubscription
 from plumtree_quic.store.contract import StoredBundle, StreamKey
 
@@ -71,6 +78,20 @@ class Reader:
             return subscriber.has_on_gap
         # The node cannot tell whether a client acts on the gaps that it forwards.
         return self.options.on_gap is not None and not self.options.is_client
+
+
+def entries_of(ranges: Ranges) -> Iterator[Unread]:
+    """Undo `to_ranges`."""
+    return (Unread(key, *span) for key, seqs in ranges.items() for span in seqs.ranges())
+
+
+def topics_of(readers: Iterable[Reader]) -> list[str]:
+    """Return patterns that fit in an Absence, and match all that these readers get."""
+    patterns = {each for reader in readers for each in reader.options.patterns}
+    has_literal = any(isinstance(each, Topic) and "*" in each for each in patterns)
+    size = len("".join(patterns).encode())
+    is_short = len(patterns) <= MAX_ABSENCE_TOPICS and size <= MAX_ABSENCE_TOPICS_BYTES
+    return sorted(patterns) if is_short and not has_literal else ["**"]
 
 
 def _topics_digest(options: SubscribeOptions) -> bytes:
@@ -133,48 +154,56 @@ class Readers:
 
 
 @structs.frozen
-class Refetched:
-    """Keeps the `reserved` messages from a subscription, unless they are `claimed` for it."""
+class _Restriction:
+    """Keeps the reserved messages from a subscription, unless they are `claimed` for it."""
 
-    reserved: Ranges
     claimed: Ranges
+    redelivered: Ranges
+
+    def _is_reserved(self, stored: StoredBundle) -> bool:
+        raise NotImplementedError
 
     def excludes(self, stored: StoredBundle) -> bool:
         """Whether none of a bundle's messages are for this subscription."""
-        return _overlaps(self.reserved, stored) and not _overlaps(self.claimed, stored)
+        return self._is_reserved(stored) and not _overlaps(self.claimed, stored)
 
     def select(self, stored: StoredBundle, messages: Sequence[Message]) -> Sequence[Message]:
         """Return those of a bundle's messages that are for this subscription."""
-        return _select(self.claimed, stored, messages, _overlaps(self.reserved, stored))
+        stream = (stored.bundle.origin, stored.bundle.epoch)
+        if self._is_reserved(stored):
+            seqs = self.claimed.get(stream) or Intervals()
+            messages = [each for each in messages if seqs.covers(each.seq, each.seq)]
+        if self.redelivered and _overlaps(self.redelivered, stored):
+            seqs = self.redelivered[stream]
+            messages = [
+                attrs.evolve(each, redelivered=True) if seqs.covers(each.seq, each.seq) else each
+                for each in messages
+            ]
+        return messages
 
 
 @structs.frozen
-class Reread:
-    """Like `Refetched`, for a subscription that reads the store offsets `start` to `end` again."""
+class Refetched(_Restriction):
+    """For a node that fetches the `reserved` messages from its peers."""
+
+    reserved: Ranges
+
+    def _is_reserved(self, stored: StoredBundle) -> bool:
+        return _overlaps(self.reserved, stored)
+
+
+@structs.frozen
+class Reread(_Restriction):
+    """For a subscription that reads the store offsets `start` to `end` again."""
 
     start: int
     end: int
-    claimed: Ranges
 
-    def excludes(self, stored: StoredBundle) -> bool:
-        """See `Refetched`."""
-        return self.start < stored.next_at <= self.end and not _overlaps(self.claimed, stored)
-
-    def select(self, stored: StoredBundle, messages: Sequence[Message]) -> Sequence[Message]:
-        """See `Refetched`."""
-        return _select(self.claimed, stored, messages, self.start < stored.next_at <= self.end)
+    def _is_reserved(self, stored: StoredBundle) -> bool:
+        return self.start < stored.next_at <= self.end
 
 
 def _overlaps(ranges: Ranges, stored: StoredBundle) -> bool:
     bundle = stored.bundle
     seqs = ranges.get((bundle.origin, bundle.epoch))
     return seqs is not None and seqs.overlaps(bundle.first, bundle.last)
-
-
-def _select(
-    claimed: Ranges, stored: StoredBundle, messages: Sequence[Message], is_reserved: bool
-) -> Sequence[Message]:
-    if not is_reserved:
-        return messages
-    seqs = claimed.get((stored.bundle.origin, stored.bundle.epoch)) or Intervals()
-    return [each for each in messages if seqs.covers(each.seq, each.seq)]

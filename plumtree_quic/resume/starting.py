@@ -8,12 +8,15 @@ Two kinds of messages go only to some subscriptions:
   registered before the start, and to the groups that have had no other replica. An iterator starts
   with new messages then, as on a new node.
 
+An instance that starts under a new name while its whole identity is down is an heir. Its registered
+subscribers get both kinds from the instance that stopped last, if that had their topics.
+
 proto/broadcast/join/refetch.py does the fetching.
 """
 
 import logging
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from math import inf
 
@@ -21,10 +24,11 @@ import attrs
 
 from plumtree_quic.api.failures import Failures
 from plumtree_quic.api.subscribe import SubscribeOptions
-from plumtree_quic.intervals import Intervals
+from plumtree_quic.intervals import Intervals, to_ranges
 from plumtree_quic.messages.absences import (
     Absence,
     Backlog,
+    Purpose,
     SavedBacklog,
     SavedBacklogs,
     Unread,
@@ -33,7 +37,15 @@ from plumtree_quic.messages.absences import (
 from plumtree_quic.messages.signed import Range
 from plumtree_quic.pubsub.delivery import Delivery
 from plumtree_quic.pubsub.subscription import AnySubscription
-from plumtree_quic.resume.readers import Ranges, Reader, Readers, Refetched, Reread
+from plumtree_quic.resume.readers import (
+    Ranges,
+    Reader,
+    Readers,
+    Refetched,
+    Reread,
+    entries_of,
+    topics_of,
+)
 from plumtree_quic.runtime.feature import Feature, Tick
 from plumtree_quic.store.contract import StreamKey
 
@@ -45,16 +57,12 @@ CLAIM_TIMEOUT_S = 30.0
 ABSENCE_WAIT_S = 3.0
 
 
-def _to_ranges(entries: Iterable[Unread]) -> dict[StreamKey, Intervals]:
-    ranges: dict[StreamKey, Intervals] = {}
-    for each in entries:
-        if each.first <= each.last:
-            ranges.setdefault(each.stream, Intervals()).add(each.first, each.last)
-    return ranges
-
-
 def _overlap(seqs: Intervals | None, ranges: Sequence[Range]) -> list[Range]:
     return [part for span in ranges for part in seqs.within(*span)] if seqs else []
+
+
+def _is_heir(reader: Reader, absence: Absence) -> bool:
+    return reader.is_owed_outage and set(absence.topics).issuperset(topics_of([reader]))
 
 
 @attrs.define(eq=False, repr=False)
@@ -69,6 +77,7 @@ class Resumption(Feature):
         saved: the backlogs from the store, if it has any.
         unclaimed: the backlogs that wait for their subscription.
         outage: the messages that were published while the node was stopped, if it wants them.
+        reserved: the messages from the peers that go only to some subscriptions.
         on_lost: called with those that no peer has.
         before_close: called with each iterator or client subscription that is being closed.
     """
@@ -91,7 +100,7 @@ class Resumption(Feature):
     _serves_clients: bool = attrs.field(default=False, init=False)
     _absence: Absence | None = attrs.field(default=None, init=False)
     _is_long: bool = attrs.field(default=False, init=False)
-    _reserved: Ranges = attrs.field(factory=dict, init=False)
+    reserved: Ranges = attrs.field(factory=dict, init=False)
     # Each backlog's messages that would have to be reported if they were lost.
     _unreported: dict[Backlog, int] = attrs.field(factory=dict, init=False)
     _claim_deadline: float = attrs.field(default=inf, init=False)
@@ -100,9 +109,14 @@ class Resumption(Feature):
     _has_strict: dict[bool, bool] = attrs.field(factory=dict, init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._delivery.streams.set_successor(self)
+        self._delivery.restarts.set_successor(self)
         if self.saved is not None:
-            self._inherit([each.backlog for each in self.saved.backlogs])
+            backlogs = (each.backlog for each in self.saved.backlogs)
+            self._inherit([each for each in backlogs if not self.is_expired(each)])
+
+    def is_expired(self, backlog: Backlog) -> bool:
+        """Whether a closed iterator has left a backlog more than `message_cache_ttl` ago."""
+        return 0 < backlog.left_ms < 1000 * (time.time() - self._cache_ttl_s)
 
     def _inherit(self, backlogs: Sequence[Backlog]) -> None:
         self.unclaimed = list(backlogs)
@@ -112,9 +126,9 @@ class Resumption(Feature):
     # --- subscriptions ----------------------------------------------------------------------------
 
     @property
-    def first_position(self) -> tuple[int, float]:
-        """The store offset and the time at which the subscribers of this run began."""
-        return self._bookmark or self._delivery.startup_offset, self._delivery.started_at
+    def first_offset(self) -> int:
+        """The store offset at which the subscribers of this run began."""
+        return self._bookmark or self._delivery.startup_offset
 
     def subscribe(
         self, options: SubscribeOptions, *, is_registered: bool = False, from_start: bool = False
@@ -176,20 +190,36 @@ class Resumption(Feature):
             self.unclaimed.remove(reader.backlog)
 
     def _restrict(self, subscription: AnySubscription, reader: Reader) -> None:
-        unread = () if reader.backlog is None else reader.backlog.unread
-        if (entry := self.saved_entry(reader.backlog)) is not None:
-            subscription.restriction = Reread(entry.start, entry.end, _to_ranges(unread))
-        elif self._reserved and not reader.has_own_position:
-            assert self._absence is not None
-            missed = self._absence.positions if self._gets_outage(reader) else ()
-            subscription.restriction = Refetched(self._reserved, _to_ranges([*unread, *missed]))
+        backlog = reader.backlog
+        started = () if backlog is None else backlog.started
+        redelivered = to_ranges(Unread(each.stream, each.seq, each.seq) for each in started)
+        if (entry := self.saved_entry(backlog)) is not None:
+            unread = to_ranges(entry.backlog.unread)
+            subscription.restriction = Reread(unread, redelivered, entry.start, entry.end)
+        elif (self.reserved or redelivered) and not reader.has_own_position:
+            claimed = self.owed(backlog, gets_outage=self._gets_outage(reader))
+            subscription.restriction = Refetched(claimed, redelivered, self.reserved)
         else:
             subscription.restriction = None
+
+    def owed(self, backlog: Backlog | None, *, gets_outage: bool = True) -> Ranges:
+        """Return what a subscription with this backlog gets of the messages from the peers."""
+        missed = to_ranges(self._absence.positions if self._absence and gets_outage else ())
+        if backlog is None:
+            return missed
+        for each in backlog.received:
+            missed.get(each.stream, Intervals()).remove(each.first, each.last)
+        return to_ranges([*backlog.unread, *entries_of(missed)])
 
     def _gets_outage(self, reader: Reader) -> bool:
         if not self._is_long:
             return True
-        if not (self._is_name_stable and reader.is_registered) or reader.is_builtin:
+        absence = self._absence
+        assert absence is not None
+        if absence.purpose is Purpose.OFFER or not self._is_name_stable:
+            is_recent = absence.age_ms < 1000 * self._delivery.restarts.claim_window_s
+            return is_recent and _is_heir(reader, absence)
+        if not reader.is_registered or reader.is_builtin:
             return False
         subscriber = reader.options.subscriber
         assert subscriber is not None
@@ -229,10 +259,15 @@ class Resumption(Feature):
         self._expects_absence_until = time.monotonic() + ABSENCE_WAIT_S
         self._update_startup_log()
 
+    def may_inherit(self, absence: Absence) -> bool:
+        """See `Successor`."""
+        return any(_is_heir(reader, absence) for _, reader in self.readers)
+
     def on_returned(self, absence: Absence) -> Ranges:
         """See `Successor`."""
         self._absence = absence
-        self._is_long = absence.age_ms >= 1000 * self._cache_ttl_s
+        is_heir = absence.purpose is Purpose.OFFER
+        self._is_long = is_heir or absence.age_ms >= 1000 * self._cache_ttl_s
         readers = [(each, reader) for each, reader in self.readers if each.is_open]
         is_wanted = (
             not self._is_long
@@ -240,7 +275,7 @@ class Resumption(Feature):
             or any(self._gets_outage(reader) for _, reader in readers)
         )
         missed = absence.positions if is_wanted else ()
-        self.outage = _to_ranges(missed)
+        self.outage = to_ranges(missed)
         self._inherit(absence.backlogs)
         for _, reader in readers:
             reader.backlog = None
@@ -249,15 +284,18 @@ class Resumption(Feature):
         if self._is_long:
             self._abandon_unclaimed()
         unread = [each for backlog in self._unreported for each in backlog.unread]
-        wanted = _to_ranges([*missed, *unread])
-        self._reserved = _to_ranges([*missed, *unread])
+        wanted = to_ranges([*missed, *unread])
+        reserved = to_ranges([*missed, *unread])
         for each in () if self._is_long else missed:
-            if each.stream in self._reserved:
-                self._reserved[each.stream].remove(each.first, wanted[each.stream].highest)
-        self._reserved = {key: seqs for key, seqs in self._reserved.items() if seqs}
+            if each.stream in reserved:
+                reserved[each.stream].remove(each.first, wanted[each.stream].highest)
+        for each in (each for backlog in self._unreported for each in backlog.received):
+            for span in _overlap(self.outage.get(each.stream), [(each.first, each.last)]):
+                reserved[each.stream].add(*span)
+        self.reserved = {key: seqs for key, seqs in reserved.items() if seqs}
         for subscription, reader in readers:
             self._restrict(subscription, reader)
-        restriction = Refetched(self._reserved, self.outage) if self._reserved else None
+        restriction = Refetched(self.outage, {}, self.reserved) if self.reserved else None
         self._delivery.delegate_restriction = restriction
         if absence.is_exact:
             self._expects_absence_until = -inf
@@ -267,12 +305,12 @@ class Resumption(Feature):
     def on_recovered(self, absence: Absence) -> None:
         """See `Successor`."""
         self._absence = absence
-        self.outage = _to_ranges(absence.positions)
+        self.outage = to_ranges(absence.positions)
 
     def on_unavailable(self, stream: StreamKey, ranges: Sequence[Range]) -> int:
         """See `Successor`."""
         for backlog in self._unreported:
-            lost = _overlap(_to_ranges(backlog.unread).get(stream), ranges)
+            lost = _overlap(to_ranges(backlog.unread).get(stream), ranges)
             self._abandon(backlog, Intervals.of(lost).size, "no peer has them anymore")
         if missed := _overlap(self.outage.get(stream), ranges):
             self.on_lost(stream, missed)

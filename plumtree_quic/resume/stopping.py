@@ -1,28 +1,24 @@
-"""Leaves the backlogs of a stopping node's subscriptions to its next process.
+"""Leaves a stopping node's position and backlogs to its next process, and reports what it cannot.
 
-A backlog starts at the first message of each stream that no call has started. The node saves it in
-its store, and unless that is on disk, gives it to its peers. starting.py is the other side.
+The node saves them in its store, and unless that is on disk, gives them to its neighbors.
+starting.py is the other side.
 """
 
 import asyncio
-import contextlib
 import logging
 import time
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from math import inf
 
 import attrs
 
-from plumtree_quic import structs
 from plumtree_quic.api.failures import Failures
-from plumtree_quic.api.message import Message
-from plumtree_quic.api.subscribe import SubscribeOptions
-from plumtree_quic.errors import NotAllowed, WireError
-from plumtree_quic.ids import member_key
+from plumtree_quic.errors import WireError
+from plumtree_quic.ids import NodeId
+from plumtree_quic.intervals import Intervals, to_ranges
 from plumtree_quic.messages.absences import (
-    MAX_BACKLOG_STREAMS,
+    MAX_BACKLOG_RANGES,
     MAX_BACKLOGS,
     Backlog,
     SavedBacklog,
@@ -31,14 +27,13 @@ from plumtree_quic.messages.absences import (
 )
 from plumtree_quic.pubsub.catchup import PAGE_BYTES
 from plumtree_quic.pubsub.delivery import Delivery
-from plumtree_quic.pubsub.subscription import (
-    AnySubscription,
-    buffered_messages,
-    held_messages,
-    reordered_messages,
-)
-from plumtree_quic.resume.readers import Ranges, Reader
+from plumtree_quic.pubsub.subscribers import Subscribers
+from plumtree_quic.resume.backlogs import MAX_STOPS, Backlogs, Unfinished
+from plumtree_quic.resume.bookmark import set_bookmark
+from plumtree_quic.resume.position import Position
+from plumtree_quic.resume.readers import entries_of, topics_of
 from plumtree_quic.resume.starting import Resumption
+from plumtree_quic.resume.undelivered import Undelivered
 from plumtree_quic.runtime.feature import Feature, Tick
 from plumtree_quic.store.contract import MessageStore, Page, StreamKey
 from plumtree_quic.wire.absences import decode_saved_backlogs, encode_saved_backlogs
@@ -47,9 +42,8 @@ from plumtree_quic.wire.values import MAX_ITEMS
 logger = logging.getLogger("plumtree_quic")
 
 _VALUE_NAME = "backlogs"
-# An iterator whose reader is canceled this shortly before the stop keeps its backlog. That is how a
-# service stops it. A script's timeout looks the same, so losing such a backlog raises no alarm.
-CANCEL_GRACE_S = 1.0
+# Beyond this many gaps, a backlog's ranges are merged; see `Unfinished.ranges`.
+MAX_BACKLOG_GAPS = 128
 
 
 def pop_backlogs(values: dict[str, bytes]) -> SavedBacklogs | None:
@@ -67,282 +61,183 @@ def pop_backlogs(values: dict[str, bytes]) -> SavedBacklogs | None:
         return SavedBacklogs(0, 0, ())
 
 
-@structs.define(eq=False)
-class _Unfinished:
-    """One subscription's backlog.
-
-    Attributes:
-        counts: the number of unread messages in each stream.
-        start, end: see `SavedBacklog`.
-        reads: the store reads in progress, which lower `start`.
-        is_evicted: whether the store has already evicted the oldest messages.
-    """
-
-    reader: Reader
-    unread: list[Unread]
-    counts: Counter[StreamKey]
-    start: int
-    end: int
-    reads: int = 0
-    is_evicted: bool = False
-
-
-@attrs.define(eq=False, repr=False)
-class Handover(Feature):
-    """The backlogs of one running node.
+class Stopping(Feature):
+    """The end of one running node, as far as its subscriptions are concerned.
 
     Args:
         has_instance_name: whether the next process may have another name.
     """
 
-    _delivery: Delivery
-    _resumption: Resumption
-    _store: MessageStore | None
-    _failures: Failures
-    _has_instance_name: bool
-    _stopping_at: float = inf
-    # Iterators that were closed by a cancellation, and when.
-    _canceled: dict[AnySubscription, float] = attrs.field(factory=dict)
-    # Iterators that closed during the stop, each with a subscription that took over from it.
-    _replacements: dict[AnySubscription, AnySubscription] = attrs.field(factory=dict)
-    # The store offset at which each subscriber closed, and the large messages that span it.
-    _ends: dict[AnySubscription, tuple[int, list[Unread]]] = attrs.field(factory=dict)
-    _outstanding: Ranges = attrs.field(factory=dict)
-    _held: dict[AnySubscription, list[Message]] = attrs.field(factory=dict)
-    _first_missed: dict[StreamKey, int] | None = None
-    _subscribers: list[_Unfinished] = attrs.field(factory=list)
-    _iterators: list[_Unfinished] = attrs.field(factory=list)
-    # What the peers were given, and how many of its messages the next process would report.
-    _sent_count: int = 0
-
-    @property
-    def _is_durable(self) -> bool:
-        return self._store is not None and self._store.durable
-
-    # --- iterators --------------------------------------------------------------------------------
-
-    def on_closed(self, subscription: AnySubscription, is_canceled: bool) -> None:
-        """Note an iterator that the application is closing."""
-        reader = self._resumption.readers.get(subscription)
-        if reader is None or not reader.can_resume or reader.options.is_client:
-            return
-        if self._stopping_at < inf:
-            self._replace(subscription, reader)
-        elif is_canceled and subscription.pending:
-            self._canceled[subscription] = time.monotonic()
+    def __init__(
+        self,
+        delivery: Delivery,
+        resumption: Resumption,
+        subscribers: Subscribers,
+        store: MessageStore | None,
+        *,
+        has_instance_name: bool,
+    ) -> None:
+        self._delivery = delivery
+        self._restarts = delivery.restarts
+        self._resumption = resumption
+        self._subscribers = subscribers
+        self._store = store
+        self._has_instance_name = has_instance_name
+        self._is_durable = store is not None and store.durable
+        undelivered = Undelivered(delivery, store is not None, self._is_durable)
+        self.position = Position(delivery, resumption, subscribers, undelivered)
+        self.backlogs = Backlogs(
+            delivery, resumption.readers, subscribers, self.position, store is not None
+        )
+        # The backlogs as they were last sent or saved.
+        self._unfinished: list[Unfinished] | None = None
+        # How many of the messages that the peers were given count if they are lost.
+        self._sent_count = 0
+        self._has_old_neighbor = False
+        resumption.before_close = self.backlogs.on_closed
+        if not self._is_durable:
+            self._restarts.keep_unread(self.backlogs.unread_s)
 
     def due_ticks(self) -> Iterator[Tick]:
-        """Release the canceled iterators that no stop has followed."""
-        if self._canceled:
-            yield self._expire_canceled
-
-    def _expire_canceled(self) -> None:
-        if self._stopping_at == inf:
-            cutoff = time.monotonic() - CANCEL_GRACE_S
-            self._canceled = {each: at for each, at in self._canceled.items() if at >= cutoff}
+        """Release closed iterators, and report other members' unclaimed backlogs."""
+        if self.backlogs.has_closed_iterators:
+            yield self.backlogs.expire
+        if self._restarts.is_custodian:
+            yield self._report_unclaimed
 
     def begin(self) -> None:
-        """Start the shutdown. From now on, an iterator that closes keeps its backlog."""
-        if self._stopping_at < inf:
-            return
-        self._expire_canceled()
-        self._stopping_at = time.monotonic()
-        for subscription in self._canceled:
-            if (reader := self._resumption.readers.get(subscription)) is not None:
-                self._replace(subscription, reader)
+        """Start the shutdown."""
+        if self.backlogs.stopping_at == inf:
+            self.backlogs.stopping_at = time.monotonic()
+            self.backlogs.expire()
 
-    def _replace(self, subscription: AnySubscription, reader: Reader) -> None:
-        def on_opened(replacement: AnySubscription) -> None:
-            replacement.restriction = subscription.restriction
-            self._replacements[subscription] = replacement
-
-        delivery = self._delivery
-        options = reader.options
-        if delivery.subscriptions.catch_up_for(subscription) is not None:
-            options = attrs.evolve(options, reads_from_store=True, when_full="wait")
-        if not delivery.is_closed:
-            with contextlib.suppress(NotAllowed):
-                delivery.open(options, delivery.next_offset_of(subscription), on_opened)
-
-    def take_iterators(self) -> None:
-        """Note what the iterators and clients have left unread. A later call replaces this one."""
-        self._iterators = []
-        readers = self._resumption.readers
-        open_names = {reader.name for each, reader in readers if each.is_open}
-        for subscription, reader in readers:
-            if reader.options.subscriber is not None or not reader.can_resume:
-                continue
-            if subscription.is_open:
-                last = subscription
-                messages = buffered_messages(subscription)
-            elif subscription in self._replacements and reader.name not in open_names:
-                open_names.add(reader.name)  # a loop may have opened it many times
-                last = self._replacements[subscription]
-                messages = buffered_messages(subscription) + buffered_messages(last)
-            else:
-                continue
-            messages += held_messages(last)
-            end, spanning = self._end_of(last, self._delivery.next_offset_of(last))
-            # An iterator receives until the node has left. Like what a closed subscriber misses in
-            # that time, those messages are no backlog to raise an alarm about.
-            cutoff = -inf if subscription in self._canceled else self._stopping_at
-            if (unfinished := self._describe(reader, messages, end, spanning, cutoff)).counts:
-                self._iterators.append(unfinished)
-
-    def iterator_options(self) -> list[SubscribeOptions]:
-        """Return the options of the iterators and clients that have a backlog."""
-        return [each.reader.options for each in self._iterators]
-
-    # --- subscribers ------------------------------------------------------------------------------
-
-    def note_end(self, subscription: AnySubscription, offset: int) -> None:
-        """Note the store offset at which a subscriber is about to close, if it can resume.
-
-        What it holds back must not run ahead of the messages that only the next process will get.
-        """
-        reader = self._resumption.readers.get(subscription)
-        if reader is not None and reader.can_resume:
-            self._ends[subscription] = self._end_of(subscription, offset)
-            self._held[subscription] = reordered_messages(subscription, remove=True)
-
-    def _end_of(self, subscription: AnySubscription, offset: int) -> tuple[int, list[Unread]]:
-        incomplete = () if self._store is None else self._delivery.incomplete_for(subscription)
-        return offset, [Unread((origin, epoch), seq, seq) for origin, epoch, seq in incomplete]
-
-    def note_position(self) -> None:
-        """Note where the subscribers close in each stream."""
-        resumption = self._resumption
-        self._first_missed = self._delivery.streams.first_missed(resumption.outage)
-        self._outstanding = self._delivery.streams.outstanding()
-
-    def take(self, subscription: AnySubscription, messages: Sequence[Message]) -> bool:
-        """Take a stopped subscriber's unstarted messages. Return False if it cannot resume."""
-        reader = self._resumption.readers.get(subscription)
-        if reader is None or subscription not in self._held:
-            return False
-        messages = [*messages, *self._held.pop(subscription)]
-        self._subscribers.append(self._describe(reader, messages, *self._ends[subscription]))
-        return True
-
-    def _describe(
-        self,
-        reader: Reader,
-        messages: Iterable[Message],
-        end: int,
-        spanning: list[Unread],
-        cutoff: float = inf,
-    ) -> _Unfinished:
-        """Only the messages that arrived before `cutoff` count if they are lost."""
-        firsts: dict[StreamKey, int] = {}
-        counts: Counter[StreamKey] = Counter()
-        is_subscriber = reader.options.subscriber is not None
-        for message in messages:
-            stream = (member_key(message.origin), message.epoch)
-            firsts[stream] = min(message.seq, firsts.get(stream, message.seq))
-            counts[stream] += message.received_at < cutoff
-        # A part of the previous process's backlog may still be on its way.
-        outstanding = self._outstanding if is_subscriber else self._delivery.streams.outstanding()
-        ends = self._delivery.streams.last_seen()
-        for each in reader.backlog.unread if reader.backlog is not None else ():
-            seqs = outstanding.get(each.stream)
-            if seqs is not None and (missing := seqs.within(each.first, each.last)):
-                assert reader.backlog is not None
-                firsts[each.stream] = min(missing[0][0], firsts.get(each.stream, each.last))
-                ends[each.stream] = max(each.last, ends.get(each.stream, 0))
-                size = sum(last - first + 1 for first, last in missing)
-                counts[each.stream] += min(size, reader.backlog.message_count)
-        unread = [Unread(key, first, max(first, ends.get(key, 0))) for key, first in firsts.items()]
-        return _Unfinished(reader, unread + spanning, counts, start=end, end=end)
-
-    def _backlog(self, unfinished: _Unfinished, unread: Sequence[Unread], count: int) -> Backlog:
+    def _backlog(self, unfinished: Unfinished, unread: Sequence[Unread], count: int) -> Backlog:
         name = unfinished.reader.name
-        others = (each.reader for each in (*self._subscribers, *self._iterators))
-        open_readers = (r for each, r in self._resumption.readers if each.is_open)
+        others = [each.reader for each in self._unfinished or ()]
+        others += [reader for each, reader in self._resumption.readers if each.is_open]
         is_shared = any(
             each.can_resume and each.name.topics == name.topics and each.name != name
-            for each in (*others, *open_readers)
+            for each in others
         )
-        return Backlog(name, is_shared, count, tuple(unread))
+        return Backlog(
+            name=name,
+            is_shared=is_shared,
+            message_count=count,
+            unread=tuple(unread),
+            started=unfinished.started,
+            received=unfinished.received,
+            left_ms=int(1000 * time.time()) if unfinished.is_transient else 0,
+        )
 
     # --- to the peers -----------------------------------------------------------------------------
 
-    def send(self, held_from: Mapping[StreamKey, int], *, has_never_run: bool) -> None:
-        """Tell the neighbors where this node stops. `held_from` lowers its positions."""
+    def send(self) -> None:
+        """Tell the neighbors where this node stops. A later call corrects this one."""
+        self.position.note_undelivered()
+        first_missed = self.position.first_missed()
+        readers = [reader for _, reader in self._resumption.readers]
         if self._is_durable:
-            return  # the store knows better
-        streams = self._delivery.streams
-        if self._first_missed is None:
-            self.note_position()
-        assert self._first_missed is not None
-        first_missed = streams.first_after_baseline() if has_never_run else self._first_missed
-        for stream, seq in held_from.items():
-            first_missed[stream] = min(seq, first_missed.get(stream, seq))
-        self.take_iterators()
-        backlogs = self._fetchable_backlogs()
-        if streams.send_absence(first_missed, backlogs):
+            # The store has the backlogs, but the peers must keep what is published from now on.
+            backlogs = []
+            readers = [each for each in readers if each.is_registered and not each.is_builtin]
+        else:
+            backlogs = self._fetchable_backlogs(first_missed)
+            readers = [each for each in readers if each.is_owed_outage]
+        topics = topics_of(readers)
+        if self._restarts.send_absence(first_missed, backlogs, topics, is_durable=self._is_durable):
             self._sent_count = sum(each.message_count for each in backlogs)
+            self._has_old_neighbor = self._restarts.has_old_neighbor
 
-    def _fetchable_backlogs(self) -> list[Backlog]:
-        """Return what fits in a frame, without the messages that this node has published."""
-        local_key = self._delivery.local_key
+    def finish(self) -> None:
+        """Send the checkpoint. What an iterator or the delegate got from now on would repeat."""
+        if self._is_durable:
+            return
+        self._restarts.send_checkpoint(self.position.first_missed())
+        readers = self._resumption.readers
+        if self._delivery.has_on_deliver or any(
+            each.is_open and reader.can_resume for each, reader in readers
+        ):
+            self._delivery.streams.stop_receiving()
+
+    def _fetchable_backlogs(self, first_missed: Mapping[StreamKey, int]) -> list[Backlog]:
+        """Return the backlogs that fit in a frame."""
+        self._unfinished = self.backlogs.collect(first_missed)
         resumption = self._resumption
-        candidates = [self._extend(each) for each in resumption.unclaimed if not resumption.saved]
-        for each in (*self._subscribers, *self._iterators):
-            counts = {key: count for key, count in each.counts.items() if key[0] != local_key}
-            if unread := [entry for entry in each.unread if entry.stream in counts]:
-                candidates.append(self._backlog(each, unread, sum(counts.values())))
+        carried = [each for each in resumption.unclaimed if not resumption.is_expired(each)]
+        if self._subscribers.has_never_run:
+            readers = (each for _, each in resumption.readers if each.is_registered)
+            carried += [each.backlog for each in readers if each.backlog is not None]
+        carried = [] if resumption.saved else list(map(self._extend, carried))
+        # Losing a backlog is worse than repeating a part of it, so gaps get only the spare room.
+        spare = MAX_BACKLOG_RANGES - sum(each.range_count for each in carried)
+        spare -= sum(
+            self._fetchable(each, 0).range_count
+            for each in self._unfinished
+            if not each.is_transient
+        )
+        candidates = []
+        for each in self._unfinished:
+            backlog = self._fetchable(each, max(0, min(spare, MAX_BACKLOG_GAPS)))
+            spare -= len(backlog.unread) - len({entry.stream for entry in backlog.unread})
+            if backlog.range_count or each.reader.options.subscriber is None:
+                candidates.append(backlog)
         backlogs: list[Backlog] = []
-        room = MAX_BACKLOG_STREAMS
-        for backlog in candidates:
-            if len(backlog.unread) <= room and len(backlogs) < MAX_BACKLOGS:
-                room -= len(backlog.unread)
-                # If the next process may have another name, this one raises the alarm.
-                count = 0 if self._has_instance_name else backlog.message_count
-                backlogs.append(attrs.evolve(backlog, message_count=count))
+        room = MAX_BACKLOG_RANGES
+        for backlog in sorted(carried + candidates, key=lambda each: bool(each.left_ms)):
+            if backlog.range_count <= room and len(backlogs) < MAX_BACKLOGS:
+                room -= backlog.range_count
+                backlogs.append(backlog)
         return backlogs
 
-    def _extend(self, unclaimed: Backlog) -> Backlog:
-        """Add all that this process has received to a backlog whose subscription never opened."""
-        streams = self._delivery.streams
-        firsts = streams.first_after_baseline()
-        lasts = streams.last_seen()
-        for each in unclaimed.unread:
-            firsts[each.stream] = each.first
-            lasts[each.stream] = max(each.last, lasts.get(each.stream, 0))
-        unread = tuple(
-            Unread(key, first, lasts[key])
-            for key, first in firsts.items()
-            if first <= lasts[key] and key[0] != self._delivery.local_key
+    def _fetchable(self, unfinished: Unfinished, max_gaps: int) -> Backlog:
+        local_key = self._delivery.local_key
+        is_own = unfinished.reader.options.own
+        arrived = (each for each in unfinished.arrived if is_own or each.stream[0] != local_key)
+        return self._backlog(unfinished, unfinished.ranges(max_gaps, arrived), unfinished.count)
+
+    def _extend(self, inherited: Backlog) -> Backlog:
+        """Add all that this process has received to a backlog whose subscription read nothing."""
+        resumption = self._resumption
+        firsts = self._restarts.first_after_baseline()
+        new = (
+            Unread(key, *span)
+            for key, last in self._delivery.streams.last_seen().items()
+            if key[0] != self._delivery.local_key and firsts[key] <= last
+            for span in resumption.reserved.get(key, Intervals()).missing(firsts[key], last)
         )
-        count = self._resumption.unreported(unclaimed)
-        return attrs.evolve(unclaimed, message_count=count, unread=unread)
+        unread = to_ranges([*entries_of(resumption.owed(inherited)), *new])
+        return attrs.evolve(
+            inherited,
+            message_count=resumption.unreported(inherited),
+            unread=tuple(entries_of(unread)),
+            received=(),
+        )
 
     # --- to the store -----------------------------------------------------------------------------
 
     def find_in_store(self) -> None:
         """Start looking up the store offset at which each backlog begins."""
         if self._store is not None:
-            self.take_iterators()
-            for unfinished in (*self._subscribers, *self._iterators):
-                for unread in unfinished.unread:
-                    if unread.stream in unfinished.counts:
-                        self._read(unfinished, unread)
+            self._unfinished = self.backlogs.collect({})
+            for unfinished in self._unfinished:
+                for unread in unfinished.ranges(0):
+                    self._read(unfinished, unread, is_first=True)
 
     def is_reading(self) -> bool:
         """Whether `find_in_store` is still at work."""
-        return any(each.reads for each in (*self._subscribers, *self._iterators))
+        return any(each.reads for each in self._unfinished or ())
 
-    def _read(self, unfinished: _Unfinished, unread: Unread) -> None:
+    def _read(self, unfinished: Unfinished, unread: Unread, *, is_first: bool) -> None:
         assert self._store is not None
         unfinished.reads += 1
-        on_page = partial(self._on_page, unfinished, unread)
+        on_page = partial(self._on_page, unfinished, unread, is_first)
         self._store.read(unread.stream, unread.first, unread.last, PAGE_BYTES, on_page)
 
-    def _on_page(self, unfinished: _Unfinished, unread: Unread, page: Page) -> None:
+    def _on_page(self, unfinished: Unfinished, unread: Unread, is_first: bool, page: Page) -> None:
         """Read on, because a later message may have arrived before an earlier one."""
         if page.more and not page.kept:
             return  # the read has failed, so the backlog counts as lost
-        if unread in unfinished.unread and not (page.kept and page.kept[0].first <= unread.first):
+        if is_first and not (page.kept and page.kept[0].first <= unread.first):
             unfinished.is_evicted = True
         unfinished.start = min([unfinished.start, *(each.at for each in page.kept)])
         if page.more and page.kept[-1].last < unread.last:
@@ -351,61 +246,99 @@ class Handover(Feature):
         else:
             unfinished.reads -= 1
 
-    def _read_next(self, unfinished: _Unfinished, unread: Unread) -> None:
+    def _read_next(self, unfinished: Unfinished, unread: Unread) -> None:
         if not self._delivery.is_closed:
             unfinished.reads -= 1
-            self._read(unfinished, unread)
+            self._read(unfinished, unread, is_first=False)
 
     def _saved_backlogs(self, offset: int) -> list[SavedBacklog]:
         resumption = self._resumption
         entries = list(filter(None, map(resumption.saved_entry, resumption.unclaimed)))
-        for each in (*self._subscribers, *self._iterators):
-            is_found = not each.reads and len(each.unread) <= MAX_ITEMS
-            if is_found and (each.start < each.end or each.end < offset):
-                count = 0 if each.is_evicted else each.counts.total()
-                backlog = self._backlog(each, each.unread, count)
+        for each in self._unfinished or ():
+            unread = each.ranges(MAX_ITEMS // 2, each.spanning)
+            is_iterator = each.reader.options.subscriber is None
+            is_found = not each.reads and len(unread) <= MAX_ITEMS
+            if is_found and (each.start < each.end or each.end < offset or is_iterator):
+                backlog = self._backlog(each, unread, 0 if each.is_evicted else each.count)
                 entries.append(SavedBacklog(backlog, each.start, each.end))
         return entries[:MAX_ITEMS]
 
-    def save(self, bookmark: int | None, *, has_never_run: bool) -> int | None:
-        """Save the backlogs, and return the bookmark that goes with them."""
-        if (store := self._store) is None:
-            return bookmark
-        if has_never_run:
+    def save(self, store: MessageStore) -> None:
+        """Save the backlogs, and the bookmark that goes with them."""
+        bookmark = self.position.offset
+        backlogs = self._unfinished or ()
+        if self._subscribers.has_never_run:
             saved = self._resumption.saved
         else:
-            ends = [each.end for each in self._subscribers]
+            ends = [each.end for each in backlogs if each.reader.options.subscriber is not None]
             offset = max(ends) if ends else bookmark or store.head
             entries = tuple(self._saved_backlogs(offset))
             lowest = min([bookmark or offset, *(each.start for each in entries)])
             saved = SavedBacklogs(lowest, offset, entries) if entries else None
-        if saved is None:
-            return bookmark
-        store.put_outbox_value(_VALUE_NAME, encode_saved_backlogs(saved))
-        return saved.bookmark
+        if saved is not None:
+            store.put_outbox_value(_VALUE_NAME, encode_saved_backlogs(saved))
+            bookmark = saved.bookmark
+        if bookmark is not None and (bookmark < store.head or saved is not None):
+            readers = self._subscribers.bookmarked_options()
+            iterators = (each for each in backlogs if each.reader.options.subscriber is None)
+            readers += [each.reader.options for each in iterators if not each.is_transient]
+            set_bookmark(store, bookmark, readers, self._delivery.local_key)
 
     # --- losses -----------------------------------------------------------------------------------
 
     def report(self, *, is_announced: bool) -> None:
         """Count the messages that the next process will not get, or not know about."""
         resumption = self._resumption
+        failures = self._subscribers.failures
+        backlogs = self._unfinished
+        if backlogs is None:
+            backlogs = list(self.backlogs.of_subscribers({}))
+        for each in backlogs:
+            _report_given_up(each, failures)
         count = sum(map(resumption.unreported, resumption.unclaimed))
-        count += sum(map(len, self._held.values()))
-        count += sum(each.counts.total() for each in (*self._subscribers, *self._iterators))
+        count += self.backlogs.count_untaken() + sum(each.count for each in backlogs)
+        # A neighbor of 0.10.0 raises no alarm if the next process has another name.
+        has_old_holder = is_announced and self._has_old_neighbor and not self._has_instance_name
         if self._is_durable:
             count -= sum(each.backlog.message_count for each in self._saved_backlogs(0))
-        elif is_announced:
+        elif self._restarts.has_custodian or has_old_holder:
             count -= self._sent_count
-        # The backlogs of other members end with the last node that knows of them.
-        count = max(0, count) + self._delivery.streams.count_orphaned_backlogs()
-        self._failures.messages_abandoned += count
-        if count:
+        if count > 0:
+            failures.messages_abandoned += count
             logger.warning(
-                "the node is stopping, and %d queued messages may not reach its next process; that "
-                "takes a store on disk, or a running peer and a name without an instance",
+                "the node is stopping, and %d unfinished messages may not reach its next process; "
+                "that takes a store on disk, or a neighbor that keeps running",
                 count,
                 extra={"event": "subscriber.unfinished"},
             )
+        for member, size in self._restarts.pop_stranded():
+            _log_unclaimed(member, size, "this node is stopping, and no running node keeps them")
+
+    def _report_unclaimed(self) -> None:
+        for member, size in self._restarts.pop_unclaimed():
+            _log_unclaimed(member, size, "no process has taken them over in time")
+
+
+def _report_given_up(unfinished: Unfinished, failures: Failures) -> None:
+    failures.messages_abandoned += len(unfinished.given_up)
+    for message in unfinished.given_up:
+        logger.warning(
+            "message %s is dropped, because %d processes in a row have stopped before finishing "
+            "it; raise shutdown_timeout, or give the subscriber a timeout",
+            message.id,
+            MAX_STOPS,
+            extra={"event": "subscriber.unfinished"},
+        )
+
+
+def _log_unclaimed(member: NodeId, count: int, reason: str) -> None:
+    logger.warning(
+        "%d messages for the stopped member %s are lost: %s",
+        count,
+        member,
+        reason,
+        extra={"event": "subscriber.unclaimed", "member": str(member), "messages": count},
+    )
 
 
 def forget_backlogs(store: MessageStore | None) -> None:

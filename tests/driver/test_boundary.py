@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-OWNERS = ("node", "queues", "maps", "pubsub", "rpc", "runtime", "admin")
+OWNERS = ("node", "resume", "queues", "maps", "pubsub", "rpc", "runtime", "admin")
 GUARDED = ("driver.", "net.", "proto.")
 EVENTS = "proto.effects."
 PUBLIC = {
@@ -34,6 +34,7 @@ PUBLIC = {
     "driver.private.waiting.WaitingBundles",
     "driver.publish.publisher.Publisher",
     "driver.reported_gaps.ReportedGaps",
+    "driver.restarts.Restarts",
     "driver.seeds.Seeds",
     "driver.status.DriverStatus",
     "driver.streams.Streams",

@@ -34,7 +34,7 @@ from plumtree_quic.queues.protocol.replica.retries import Retries
 from plumtree_quic.queues.protocol.replica.sleepers import Sleepers
 from plumtree_quic.queues.replica import group, parcels
 from plumtree_quic.resume.readers import Refetched
-from plumtree_quic.resume.stopping import Handover
+from plumtree_quic.resume.stopping import Stopping
 from plumtree_quic.security.private import key_wrap, release
 from plumtree_quic.security.private.keyring import Keyring, TopicKey
 from plumtree_quic.store.memory import MemoryStore
@@ -91,7 +91,7 @@ MECHANISMS = {
     "down_for_days": ((Disk, "recover_outbox", outbox_without_rows), UNKEPT),
     "fewer_instances": ((adoption, "ADOPTION_DELAY_S", inf), {"jobs are kept"}),
     "slow_readers": (
-        (Handover, "_fetchable_backlogs", lambda _: []),
+        (Stopping, "_fetchable_backlogs", lambda *_: []),
         {*REPORTED_LOSS, "backlogs are resumed"},
     ),
     "shared_keys": ((Backlog, "in_publishing_order", by_stream), {"key order"}),

@@ -1,4 +1,4 @@
-"""Checkpoints: the messages that a node without a store had delivered when it left.
+"""Checkpoints: the messages that a node without a store on disk had delivered when it left.
 
 Peers estimate what a stopped node has missed from their own arrival times (restart.py). They
 overestimate if they were catching up themselves, or had reason to think that the node was behind.
@@ -30,19 +30,14 @@ from plumtree_quic.proto.broadcast.streams import Origin, StreamTable
 MAX_CHECKPOINTS = 32
 
 
-def make_checkpoint(
-    streams: StreamTable, until: float, held_from: Mapping[StreamKey, int]
-) -> Checkpoint:
-    """List the messages that arrived before `until`, recent origins first.
-
-    `held_from` has a stream's first undelivered message, where its list ends.
-    """
+def make_checkpoint(streams: StreamTable, first_missed: Mapping[StreamKey, int]) -> Checkpoint:
+    """List the messages before each stream's `first_missed`, recent origins first."""
     entries: list[DigestEntry] = []
     ranges_left = MAX_CHECKPOINT_RANGES
     for origin in sorted(streams.origins.values(), key=_recency, reverse=True):
         if origin is streams.local.origin:
             continue
-        for key, delivered in _delivered(origin, until, held_from):
+        for key, delivered in _delivered(origin, first_missed):
             if ranges := delivered[:ranges_left]:
                 entries.append(DigestEntry(*key, tuple(ranges)))
                 ranges_left -= len(ranges)
@@ -50,24 +45,20 @@ def make_checkpoint(
 
 
 def _delivered(
-    origin: Origin, until: float, held_from: Mapping[StreamKey, int]
+    origin: Origin, first_missed: Mapping[StreamKey, int]
 ) -> Iterator[tuple[StreamKey, list[Range]]]:
-    """Yield the cached ranges that arrived before `until`, for each stream from the oldest.
+    """Yield the cached ranges that were delivered, for each stream from the oldest.
 
     If a subscriber gets a message again, it must get the origin's later ones again too. Otherwise,
     it would be left with an older update applied on top of a newer one.
     """
-    for epoch, stream in sorted(origin.epochs.items()):
-        if any(key == origin.key and each < epoch for key, each in held_from):
-            return
+    for _, stream in sorted(origin.epochs.items()):
+        first = first_missed.get(stream.key, 1)
         # Stop at the first open gap, because the next process would take it for history.
-        last = stream.seen.end_of(stream.settled_through + 1)
-        if stream.key in held_from:
-            last = min(last, held_from[stream.key] - 1)
-        if recent := stream.cached_since(until):
-            yield stream.key, stream.cached.held.within(1, min(last, recent[0][0] - 1))
-            return
+        last = min(first - 1, stream.seen.end_of(stream.settled_through + 1))
         yield stream.key, stream.cached.held.within(1, last)
+        if first <= stream.seen.highest:
+            return
 
 
 def _recency(origin: Origin) -> tuple[float, MemberKey]:

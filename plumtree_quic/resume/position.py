@@ -1,0 +1,141 @@
+"""Where a stopping node's subscriptions end, which is where its next process resumes.
+
+The position is taken once, when the subscribers close, and includes the messages that are held up
+(undelivered.py). Every statement of it is derived from that:
+
+- `first_missed`, in sequence numbers, for the Absence and the Checkpoint;
+- `offset`, in the store, for the bookmark and the saved backlogs;
+- `unread_ms`, for the LEFT update, which also reaches the members that are not neighbors.
+
+What single subscriptions have received but not finished is in backlogs.py.
+"""
+
+import time
+from collections.abc import Callable
+from math import inf
+
+import attrs
+
+from plumtree_quic.intervals import Intervals
+from plumtree_quic.pubsub.delivery import Delivery
+from plumtree_quic.pubsub.subscribers import Subscribers
+from plumtree_quic.pubsub.subscription import AnySubscription
+from plumtree_quic.resume.starting import Resumption
+from plumtree_quic.resume.undelivered import Undelivered
+from plumtree_quic.store.contract import StreamKey
+
+# How much earlier than its message a bundle may have reached the cache.
+DELIVERY_DELAY_S = 0.05
+
+
+@attrs.define(eq=False, repr=False)
+class Position:
+    """The position of one running node.
+
+    Attributes:
+        seen: the messages that had arrived when the subscribers closed. It stays None on a node
+            without subscribers, whose position moves until it leaves.
+    """
+
+    _delivery: Delivery
+    _resumption: Resumption
+    _subscribers: Subscribers
+    undelivered: Undelivered
+    seen: dict[StreamKey, Intervals] | None = attrs.field(default=None, init=False)
+    _closed_at: float = attrs.field(default=inf, init=False)
+    _first_missed: dict[StreamKey, int] = attrs.field(factory=dict, init=False)
+    _offset: int | None = attrs.field(default=None, init=False)
+    # Messages that have arrived since this time may not have been delivered.
+    _unread_since: float = attrs.field(default=inf, init=False)
+    # For each stream, the first message that was held up in the shutdown.
+    _held_from: dict[StreamKey, int] = attrs.field(factory=dict, init=False)
+
+    def note_keyless(self) -> None:
+        """Note the messages that still lack a key, before the node gives up on them."""
+        if not self.undelivered.is_durable:
+            self._unread_since = self._delivery.key_client.oldest_wait_started_at()
+            self._note_held_up()
+
+    def take(
+        self, on_end: Callable[[AnySubscription, int], None] | None, *, can_rewind: bool
+    ) -> None:
+        """Take the position. Close the subscribers next, without yielding.
+
+        Args:
+            on_end: called with each subscriber's subscription, and its store offset.
+            can_rewind: whether the next process can get the messages that are held back.
+        """
+        delivery = self._delivery
+        with_own_start = self._subscribers.with_own_start()
+
+        def next_offset_of(subscription: AnySubscription) -> int:
+            if can_rewind and subscription not in with_own_start:
+                offset = self.undelivered.suspend(subscription)
+            else:
+                offset = delivery.next_offset_of(subscription)
+            if on_end is not None:
+                on_end(subscription, offset)
+            return offset
+
+        self._note_held_up()
+        self._offset = self._subscribers.resume_offset(next_offset_of)
+        if self._offset is not None and not self.undelivered.is_durable:
+            self._closed_at = time.monotonic()
+            self._unread_since = min(self._unread_since, delivery.unread_since())
+            self._first_missed = delivery.restarts.first_missed(self._resumption.outage)
+            self.seen = delivery.restarts.seen()
+
+    def note_undelivered(self) -> None:
+        """Add what the iterators and the delegate cannot get yet, because the node is leaving."""
+        if not self.undelivered.is_durable:
+            self._unread_since = min(self._unread_since, self.undelivered.hand_over())
+        self._note_held_up()
+
+    def _note_held_up(self) -> None:
+        for origin, epoch, seq in self._delivery.held_up():
+            self._held_from[origin, epoch] = min(seq, self._held_from.get((origin, epoch), seq))
+
+    def has_ignored_messages(self) -> bool:
+        """Whether the closed subscribers may have missed more than peers resend after a crash."""
+        # The other half is left for closing the links.
+        is_overdue = time.monotonic() - self._closed_at > self._delivery.streams.crash_margin_s / 2
+        if self.seen is None or not (is_overdue or self._subscribers.has_never_run):
+            return False
+        return bool(self._delivery.restarts.arrived_since(self.seen))
+
+    # --- its three forms --------------------------------------------------------------------------
+
+    def first_missed(self) -> dict[StreamKey, int]:
+        """Return the first message of each stream that the next process must get."""
+        restarts = self._delivery.restarts
+        if self._subscribers.has_never_run:
+            positions = restarts.first_after_baseline()
+        elif self.seen is None:
+            positions = restarts.first_missed(self._resumption.outage)
+        else:
+            positions = dict(self._first_missed)
+        seen = restarts.seen() if self.seen is None else self.seen
+        lower = [(each.stream, each.first) for each in restarts.arrived_since(seen)]
+        # What has been held up for longer is reported instead; see undelivered.py.
+        max_age_s = time.monotonic() - self._since() + DELIVERY_DELAY_S
+        age_of = self._delivery.streams.age_of
+        lower += [
+            (key, seq) for key, seq in self._held_from.items() if age_of(key, seq) <= max_age_s
+        ]
+        for key, seq in lower:
+            positions[key] = min(seq, positions.get(key, seq))
+        return positions
+
+    @property
+    def offset(self) -> int | None:
+        """The first store offset that was not delivered, if any subscriber needs it."""
+        return self._resumption.first_offset if self._subscribers.has_never_run else self._offset
+
+    def unread_ms(self) -> int:
+        """Return for how long the subscriptions have been missing messages."""
+        return int(1000 * max(0.0, time.monotonic() - self._since()))
+
+    def _since(self) -> float:
+        if self._subscribers.has_never_run and not self.undelivered.is_durable:
+            return self._delivery.started_at
+        return self._unread_since
