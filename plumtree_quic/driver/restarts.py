@@ -1,19 +1,19 @@
 """Connects resume/ to the protocol: what a stopping node has, and what it tells its neighbors."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
 from typing import TYPE_CHECKING
 
 import attrs
 
 from plumtree_quic import wire
-from plumtree_quic.ids import NodeId
+from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.absences import MAX_POSITIONS, Absence, Backlog, Unread
 from plumtree_quic.proto.broadcast.join.checkpoints import make_checkpoint
 from plumtree_quic.proto.broadcast.join.positions import most_recent
 from plumtree_quic.proto.broadcast.join.refetch import Successor
-from plumtree_quic.proto.broadcast.plumtree import Plumtree
+from plumtree_quic.proto.broadcast.plumtree import REPAIR_WINDOW_S, Plumtree
 from plumtree_quic.proto.effects import Effect, Send
 from plumtree_quic.store.contract import StreamKey
 
@@ -87,13 +87,21 @@ class Restarts:
 
     # --- the position -----------------------------------------------------------------------------
 
-    def seen(self) -> dict[StreamKey, Intervals]:
-        """Return a snapshot of the messages that have been passed to the subscriptions."""
+    def seen(self, held: Iterable[tuple[MemberKey, int, int]] = ()) -> dict[StreamKey, Intervals]:
+        """Return a snapshot of the messages that have been passed to the subscriptions.
+
+        It leaves out the bundles and large messages that begin at `held`.
+        """
         streams = self._driver.core.broadcasts.streams.by_key
         seen = {key: each.seen.copy() for key, each in streams.items()}
         for key, seqs in seen.items():
             if self._driver.persistence.is_uncommitted(key):
                 seqs.remove(streams[key].stored.highest + 1, seqs.highest)
+        for origin, epoch, seq in held:
+            if (known := streams.get((origin, epoch))) is not None:
+                cached = known.cached.find(seq)
+                last = known.seen.highest if cached is None else cached.last
+                seen[known.key].remove(seq, max(last, self.last_chunk(known.key, seq)))
         return seen
 
     def arrived_since(self, seen: Mapping[StreamKey, Intervals]) -> list[Unread]:
@@ -136,10 +144,18 @@ class Restarts:
                 if (unseen := known.seen.end_of(start) + 1) <= outage[key].highest:
                     firsts.append(unseen)
             # The other outstanding messages are backlogs, which have their own positions.
-            if (offered := broadcasts.first_offered(key)) < inf and offered > seqs.highest:
+            offered = broadcasts.first_offered(key)
+            if seqs.highest < offered < inf and not self._is_history(key, int(offered), now):
                 firsts.append(int(offered))
             positions[key] = min(firsts)
         return positions
+
+    def _is_history(self, key: StreamKey, seq: int, now: float) -> bool:
+        """Whether a peer has announced a message from the baseline, too late for it to be new."""
+        broadcasts = self._driver.core.broadcasts
+        known = broadcasts.streams.by_key.get(key)
+        is_disputed = known is not None and known.disputed and known.disputed.covers(seq, seq)
+        return bool(is_disputed) and now - broadcasts.baseline.established_at > REPAIR_WINDOW_S
 
     def first_after_baseline(self) -> dict[StreamKey, int]:
         """Like `first_missed`, for a node that has delivered nothing."""

@@ -53,7 +53,6 @@ from plumtree_quic.pubsub.subscription import (
     close_durable,
     count_reordered,
     held_offsets,
-    held_ranges,
 )
 from plumtree_quic.pubsub.unacked import save_topics
 from plumtree_quic.runtime.callbacks import Callbacks
@@ -433,12 +432,6 @@ class Delivery(Feature):
     def incomplete(self) -> list[tuple[MemberKey, int, int]]:
         """Return (origin, epoch, seq) for what has arrived, but lacks a chunk or a key."""
         return self._reassembler.chunks.incomplete() + self.key_client.keyless()
-
-    def held_up(self) -> Iterator[tuple[MemberKey, int, int]]:
-        """Like `incomplete`, but include what a FIFO subscription holds back."""
-        yield from self.incomplete()
-        for subscription in self.subscriptions.ordered():
-            yield from ((each.origin, each.epoch, each.first) for each in held_ranges(subscription))
 
     def next_offset_of(self, subscription: AnySubscription) -> int:
         """Return the offset of the first message that `subscription` has not received."""

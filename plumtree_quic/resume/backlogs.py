@@ -40,6 +40,8 @@ MAX_CLOSED_BYTES = 64 << 20
 # A message on which this many stops have interrupted a subscriber is given up, so that a call that
 # never ends cannot block the messages behind it for good.
 MAX_STOPS = 3
+# The messages in further ranges of `Backlog.received` are repeated.
+MAX_RECEIVED_RANGES = 64
 
 
 @structs.define(eq=False)
@@ -109,7 +111,9 @@ class _Closed:
         unstarted: the messages that have left `buffer`, but that no call has started.
         started: returns those that a call has started, but not finished.
         missing: what was still on its way to it.
-        seen: for an iterator, the messages that had reached the node.
+        seen: the messages that the node had delivered.
+        is_live: whether it had got those, rather than reading the store at its own pace.
+        counted_until: only the messages that arrived before this time count if they are lost.
         is_transient: see `Unfinished`.
     """
 
@@ -118,10 +122,12 @@ class _Closed:
     end: int
     spanning: list[Unread]
     missing: list[Unread]
+    seen: Ranges
+    is_live: bool
     closed_at: float
     unstarted: list[Message] = attrs.field(factory=list)
     started: Callable[[], list[Message]] | None = None
-    seen: Ranges | None = None
+    counted_until: float = inf
     is_transient: bool = False
 
 
@@ -157,9 +163,10 @@ class Backlogs:
         return time.monotonic() - min((each.received_at for each in messages), default=inf)
 
     def _close(self, subscription: AnySubscription, reader: Reader, end: int) -> _Closed:
-        incomplete = self._delivery.incomplete_for(subscription) if self._has_store else ()
+        delivery = self._delivery
+        incomplete = delivery.incomplete_for(subscription) if self._has_store else ()
         # A part of the previous process's backlog may still be on its way.
-        outstanding = self._delivery.restarts.outstanding() if reader.backlog else {}
+        outstanding = delivery.restarts.outstanding() if reader.backlog else {}
         missing = [
             Unread(each.stream, *span)
             for each in (reader.backlog.unread if reader.backlog else ())
@@ -172,6 +179,8 @@ class Backlogs:
             end=end,
             spanning=[Unread((origin, epoch), seq, seq) for origin, epoch, seq in incomplete],
             missing=missing,
+            seen=delivery.restarts.seen(delivery.incomplete()),
+            is_live=delivery.subscriptions.catch_up_for(subscription) is None,
             closed_at=time.monotonic(),
         )
 
@@ -190,10 +199,8 @@ class Backlogs:
         delivery = self._delivery
         closed = self._close(subscription, reader, delivery.next_offset_of(subscription))
         closed.is_transient = not is_cut_off
-        closed.seen = delivery.restarts.seen()
-        for origin, epoch, seq in delivery.incomplete():
-            if (seqs := closed.seen.get((origin, epoch))) is not None:
-                seqs.remove(seq, delivery.restarts.last_chunk((origin, epoch), seq))
+        # One that closes before the stop may belong to a script that has simply timed out.
+        closed.counted_until = -inf if self.stopping_at == inf else self.stopping_at
         self._iterators[reader.name] = closed
         self.expire()
 
@@ -227,41 +234,18 @@ class Backlogs:
             closed.unstarted = held_messages(subscription)
             # An iterator receives until the node has left. Like what a closed subscriber misses in
             # that time, those messages are no backlog to raise an alarm about.
-            unfinished = self._describe(closed, self.stopping_at)
-            if delivery.subscriptions.catch_up_for(subscription) is None:
-                unfinished.received = self._received_since(first_missed)
+            closed.counted_until = self.stopping_at
+            unfinished = self._describe(closed, first_missed)
             unfinished.is_transient = not unfinished.unread
             # Even an empty backlog makes the next process keep its first messages for the iterator.
             is_expected = not reader.options.is_client and count_read(subscription) != 1
             if unfinished.unread or unfinished.received or is_expected:
                 yield unfinished
         for name, closed in reversed(self._iterators.items()):
-            if name not in open_names and closed.seen is not None:
-                cutoff = self.stopping_at if closed.closed_at >= self.stopping_at else -inf
-                unfinished = self._describe(closed, cutoff)
-                unfinished.arrived = delivery.restarts.arrived_since(closed.seen)
-                unfinished.received = self._received_since(first_missed, closed.seen)
+            if name not in open_names:
+                unfinished = self._describe(closed, first_missed)
+                unfinished.arrived = self._position.arrived_since(closed.seen)
                 yield unfinished
-
-    def _received_since(
-        self, first_missed: Mapping[StreamKey, int], seen: Ranges | None = None
-    ) -> tuple[Unread, ...]:
-        """Return what an iterator has got since the subscribers closed, up to any missing part."""
-        seen_at_close = self._position.seen
-        if seen_at_close is None:
-            return ()
-        seen = self._delivery.restarts.seen() if seen is None else seen
-        for origin, epoch, seq in self._delivery.incomplete():
-            if (seqs := seen.get((origin, epoch))) is not None:
-                seqs.remove(seq, seq)
-        entries = (
-            Unread(key, first, seen[key].end_of(first))
-            for key, first in first_missed.items()
-            # Otherwise, it is owed an earlier message, and must get the later ones after that.
-            if key in seen and first > (seen_at_close.get(key) or Intervals()).highest
-            if key[0] != self._delivery.local_key
-        )
-        return tuple(each for each in entries if each.first <= each.last)
 
     # --- subscribers ------------------------------------------------------------------------------
 
@@ -302,7 +286,7 @@ class Backlogs:
         for closed in self._closed.values():
             if closed.started is None:
                 continue
-            unfinished = self._describe(closed, inf)
+            unfinished = self._describe(closed, first_missed)
             if closed.reader.options.own:
                 # The next process gets its own messages only from a backlog.
                 lasts = delivery.streams.last_seen()
@@ -319,8 +303,7 @@ class Backlogs:
         backlogs = [*self.of_subscribers(first_missed), *self._of_iterators(first_missed)]
         return sorted(backlogs, key=lambda each: each.is_transient)
 
-    def _describe(self, closed: _Closed, cutoff: float) -> Unfinished:
-        """Only the messages that arrived before `cutoff` count if they are lost."""
+    def _describe(self, closed: _Closed, first_missed: Mapping[StreamKey, int]) -> Unfinished:
         inherited = closed.reader.backlog
         stops = (
             {(each.stream, each.seq): each.stop_count for each in inherited.started}
@@ -335,7 +318,7 @@ class Backlogs:
             (taken if stops[key] < MAX_STOPS else given_up).append(message)
         messages = [*taken, *closed.buffer.messages()]
         unread = self._to_ranges(messages, closed.missing)
-        count = sum(each.received_at < cutoff for each in messages)
+        count = sum(each.received_at < closed.counted_until for each in messages)
         if inherited is not None:
             missing_count = sum(each.last - each.first + 1 for each in closed.missing)
             count += min(missing_count, inherited.message_count)
@@ -352,9 +335,26 @@ class Backlogs:
                 for (stream, seq), stop_count in stops.items()
                 if stream in unread and unread[stream].covers(seq, seq)
             ),
+            received=tuple(islice(self._received(closed, first_missed), MAX_RECEIVED_RANGES)),
             is_transient=closed.is_transient,
             given_up=given_up,
         )
+
+    def _received(self, closed: _Closed, first_missed: Mapping[StreamKey, int]) -> Iterator[Unread]:
+        """Yield what a subscription has got beyond its node's position.
+
+        It may have stayed open longer than the subscribers, or have passed a missing message.
+        """
+        is_fifo = closed.reader.options.is_ordered
+        for key, first in first_missed.items() if closed.is_live else ():
+            seqs = closed.seen.get(key)
+            if seqs is None or key[0] == self._delivery.local_key or first > seqs.highest:
+                continue
+            if not is_fifo:
+                yield from (Unread(key, *span) for span in seqs.within(first, seqs.highest))
+            # In FIFO order, what follows a missing message must come again after it.
+            elif not self._position.is_held_up(key[0]) and seqs.covers(first, first):
+                yield Unread(key, first, seqs.end_of(first))
 
     def _to_ranges(
         self, messages: Iterable[Message], more: Iterable[Unread] = ()

@@ -16,32 +16,28 @@ from math import inf
 
 import attrs
 
+from plumtree_quic.ids import MemberKey
 from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.absences import Unread
 from plumtree_quic.pubsub.delivery import Delivery
 from plumtree_quic.pubsub.subscribers import Subscribers
 from plumtree_quic.pubsub.subscription import AnySubscription
+from plumtree_quic.resume.readers import Ranges
 from plumtree_quic.resume.starting import Resumption
 from plumtree_quic.resume.undelivered import Undelivered
 from plumtree_quic.store.contract import StreamKey
 
-# How much earlier than its message a bundle may have reached the cache.
-DELIVERY_DELAY_S = 0.05
-
 
 @attrs.define(eq=False, repr=False)
 class Position:
-    """The position of one running node.
-
-    Attributes:
-        seen: the messages that had arrived when the subscribers closed. It stays None on a node
-            without subscribers, whose position moves until it leaves.
-    """
+    """The position of one running node. Without subscribers, it moves until the node leaves."""
 
     _delivery: Delivery
     _resumption: Resumption
     _subscribers: Subscribers
     undelivered: Undelivered
-    seen: dict[StreamKey, Intervals] | None = attrs.field(default=None, init=False)
+    # The messages that had arrived when the subscribers closed.
+    _seen: dict[StreamKey, Intervals] | None = attrs.field(default=None, init=False)
     _closed_at: float = attrs.field(default=inf, init=False)
     _first_missed: dict[StreamKey, int] = attrs.field(factory=dict, init=False)
     _offset: int | None = attrs.field(default=None, init=False)
@@ -83,7 +79,7 @@ class Position:
             self._closed_at = time.monotonic()
             self._unread_since = min(self._unread_since, delivery.unread_since())
             self._first_missed = delivery.restarts.first_missed(self._resumption.outage)
-            self.seen = delivery.restarts.seen()
+            self._seen = delivery.restarts.seen()
 
     def note_undelivered(self) -> None:
         """Add what the iterators and the delegate cannot get yet, because the node is leaving."""
@@ -92,16 +88,29 @@ class Position:
         self._note_held_up()
 
     def _note_held_up(self) -> None:
-        for origin, epoch, seq in self._delivery.held_up():
+        for origin, epoch, seq in self.undelivered.held_up():
             self._held_from[origin, epoch] = min(seq, self._held_from.get((origin, epoch), seq))
+
+    def is_held_up(self, origin: MemberKey) -> bool:
+        """Whether a message of `origin` has been held up in the shutdown."""
+        return any(key[0] == origin for key in self._held_from)
+
+    def arrived_since(self, seen: Ranges) -> list[Unread]:
+        """Return the messages that have arrived since `seen`, except for inherited backlogs."""
+        reserved = self._resumption.reserved
+        return [
+            Unread(each.stream, *span)
+            for each in self._delivery.restarts.arrived_since(seen)
+            for span in reserved.get(each.stream, Intervals()).missing(each.first, each.last)
+        ]
 
     def has_ignored_messages(self) -> bool:
         """Whether the closed subscribers may have missed more than peers resend after a crash."""
         # The other half is left for closing the links.
         is_overdue = time.monotonic() - self._closed_at > self._delivery.streams.crash_margin_s / 2
-        if self.seen is None or not (is_overdue or self._subscribers.has_never_run):
+        if self._seen is None or not (is_overdue or self._subscribers.has_never_run):
             return False
-        return bool(self._delivery.restarts.arrived_since(self.seen))
+        return bool(self._delivery.restarts.arrived_since(self._seen))
 
     # --- its three forms --------------------------------------------------------------------------
 
@@ -110,18 +119,13 @@ class Position:
         restarts = self._delivery.restarts
         if self._subscribers.has_never_run:
             positions = restarts.first_after_baseline()
-        elif self.seen is None:
+        elif self._seen is None:
             positions = restarts.first_missed(self._resumption.outage)
         else:
             positions = dict(self._first_missed)
-        seen = restarts.seen() if self.seen is None else self.seen
-        lower = [(each.stream, each.first) for each in restarts.arrived_since(seen)]
-        # What has been held up for longer is reported instead; see undelivered.py.
-        max_age_s = time.monotonic() - self._since() + DELIVERY_DELAY_S
-        age_of = self._delivery.streams.age_of
-        lower += [
-            (key, seq) for key, seq in self._held_from.items() if age_of(key, seq) <= max_age_s
-        ]
+        seen = restarts.seen() if self._seen is None else self._seen
+        lower = [(each.stream, each.first) for each in self.arrived_since(seen)]
+        lower += self._held_from.items() if self._unread_since < inf else ()
         for key, seq in lower:
             positions[key] = min(seq, positions.get(key, seq))
         return positions
@@ -133,9 +137,6 @@ class Position:
 
     def unread_ms(self) -> int:
         """Return for how long the subscriptions have been missing messages."""
-        return int(1000 * max(0.0, time.monotonic() - self._since()))
-
-    def _since(self) -> float:
-        if self._subscribers.has_never_run and not self.undelivered.is_durable:
-            return self._delivery.started_at
-        return self._unread_since
+        is_unread = self._subscribers.has_never_run and not self.undelivered.is_durable
+        since = self._delivery.started_at if is_unread else self._unread_since
+        return int(1000 * max(0.0, time.monotonic() - since))

@@ -10,6 +10,7 @@ ones of every publisher.
 """
 
 import time
+from collections.abc import Iterator
 from math import inf
 
 import attrs
@@ -89,6 +90,14 @@ class Undelivered:
             self._not_handed_over.update((subscription, origin) for origin in origins)
         keyless_since = delivery.key_client.oldest_wait_started_at()
         return min(self._since, delivery.unread_since(), keyless_since, *held_since)
+
+    def held_up(self) -> Iterator[tuple[MemberKey, int, int]]:
+        """Yield (origin, epoch, seq) for each message that the next process must get instead."""
+        yield from self._delivery.incomplete()
+        for subscription in self._delivery.subscriptions.ordered():
+            yield from (
+                (each.origin, each.epoch, each.first) for each in self._resumable(subscription)
+            )
 
     def is_group_waiting(self) -> bool:
         """Whether a group waits for a key. Its replica may have no next process."""

@@ -1,4 +1,4 @@
-"""After a graceful restart, only the last moment's messages are repeated. In virtual time."""
+"""After a graceful restart, no finished message is repeated. In virtual time."""
 
 import asyncio
 
@@ -90,7 +90,7 @@ def withhold_message(reader, publisher, seq):
 
 
 @pytest.mark.parametrize("cause", ["key", "chunk", "order"])
-def test_undelivered_message_does_not_repeat_those_of_other_publishers(cause):
+def test_undelivered_message_repeats_no_other_one(cause):
     received = []
 
     async def read(message):
@@ -121,13 +121,12 @@ def test_undelivered_message_does_not_repeat_those_of_other_publishers(cause):
             assert sent[-1] not in received
             await leave(reader)
             await start_reader(net)
-        assert set(received) == {*sent, b"other"}
-        assert received.count(b"other") == 1
+        assert sorted(received) == sorted([*sent, b"other"])
 
     run_in_virtual_time(restart())
 
 
-def test_fifo_subscriber_repeats_everything_after_the_first_repeated_message():
+def test_fifo_subscriber_repeats_nothing_that_it_got_out_of_order():
     runs = []
 
     async def start_reader(net):
@@ -162,7 +161,7 @@ def test_fifo_subscriber_repeats_everything_after_the_first_repeated_message():
             await asyncio.sleep(8)
 
     run_in_virtual_time(restart_twice())
-    assert runs == [[], [b"old", b"new"], [b"old", b"new"]]
+    assert runs == [[], [b"old", b"new"], []]
 
 
 @small_and_large

@@ -168,7 +168,7 @@ async def test_expired_start_of_a_large_message_is_a_loss_only_after_a_restart(h
         await net[1].broadcast(b"later", "news")
         await asyncio.sleep(SETTLE_S)
         assert reader.received[-1] == b"later"
-        assert "chunks_dropped_past" in reader.alarms if has_restarted else not reader.alarms
+        assert "tree_ids_missed" in reader.alarms if has_restarted else not reader.alarms
 
 
 @matrix(topic=["news", "pay.eu"], has_store=[False, True], ci=[("news", False), ("pay.eu", True)])

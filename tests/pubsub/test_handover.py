@@ -185,23 +185,21 @@ async def test_backlog_that_has_expired_raises_an_alarm():
         assert shop.alarms == {"messages_abandoned": len(ORDERS) - len(shop.indexed)}
 
 
-@pytest.mark.parametrize(("storage", "has_alarm"), [("none", True), ("disk", False)])
+@pytest.mark.parametrize("storage", ["none", "disk"])
 @virtual
-async def test_instance_without_a_disk_raises_the_alarm_at_once(storage, has_alarm):
+async def test_instance_that_returns_under_its_name_raises_no_alarm(storage):
     async with cluster(2, config=CONFIG) as net:
         shop = Shop(net, storage, name="shop#1")
         await shop.leave_backlog(shop.index)
-        expected = {"messages_abandoned": len(ORDERS) - len(shop.indexed)} if has_alarm else {}
-        assert shop.alarms == expected
         await shop.start(shop.index)
         await asyncio.sleep(60)
         assert shop.indexed == ORDERS
-        assert shop.alarms == expected
+        assert not shop.alarms
 
 
-@pytest.mark.parametrize(("storage", "has_alarm"), [("none", True), ("disk", False)])
+@storages
 @virtual
-async def test_own_messages_survive_only_on_disk(storage, has_alarm):
+async def test_own_messages_are_handed_over_too(storage):
     async with cluster(1, config=CONFIG) as net:
         shop = Shop(net, storage)
         await shop.start(shop.index, own=True)
@@ -210,8 +208,8 @@ async def test_own_messages_survive_only_on_disk(storage, has_alarm):
         await shop.stop()
         await shop.start(shop.index, own=True)
         await asyncio.sleep(60)
-        assert (shop.indexed != ORDERS) == has_alarm
-        assert shop.alarms["messages_abandoned"] == len(ORDERS) - len(shop.indexed)
+        assert shop.indexed == ORDERS
+        assert not shop.alarms
 
 
 @virtual
@@ -224,7 +222,7 @@ async def test_last_node_to_stop_reports_the_backlogs_that_it_was_keeping():
         await net[0].leave()
         await net[0].shutdown()
         await last.stop()
-        assert last.alarms == {"messages_abandoned": len(ORDERS) - len(shop.indexed)}
+        assert last.alarms == {"messages_unclaimed": len(ORDERS) - len(shop.indexed)}
 
 
 @pytest.mark.slow
@@ -254,13 +252,13 @@ async def test_backlog_outlasts_a_rolling_update_of_all_peers(repeats):
         has_restarted.set()
         await shop.start(index, shop.mail)
         await asyncio.sleep(200)
-        assert sorted(shop.indexed) == sorted(payloads[1:])  # the stop has cut off the first call
+        assert sorted(shop.indexed) == sorted(payloads)
         assert sorted(shop.mailed) == sorted(other.mailed) == sorted(payloads)
-        assert (shop.alarms, other.alarms) == ({"messages_abandoned": 1}, {})
+        assert (shop.alarms, other.alarms) == ({}, {})
 
 
 @virtual
-async def test_peer_that_joined_meanwhile_knows_of_the_backlog():
+async def test_peer_that_joined_meanwhile_takes_over_the_backlog():
     async with cluster(1, config=CONFIG) as net:
         shop = Shop(net)
         await shop.leave_backlog(shop.index)
@@ -270,7 +268,7 @@ async def test_peer_that_joined_meanwhile_knows_of_the_backlog():
         await net[0].shutdown()
         await shop.start(shop.index)
         await asyncio.sleep(20)
-        assert shop.alarms == {"messages_abandoned": len(ORDERS) - len(shop.indexed)}
+        assert (shop.indexed, shop.alarms) == (ORDERS, {})
 
 
 @virtual
@@ -414,12 +412,13 @@ async def test_iterator_that_was_closed_leaves_no_backlog(storage):
 
 @pytest.mark.slow
 async def test_sqlite_store_keeps_the_backlog_of_a_single_node(tmp_path):
-    release = asyncio.Event()
+    started, release = asyncio.Event(), asyncio.Event()
     handled, mailed = [], []
 
     async def index(message):
-        handled.append(message.payload)
+        started.set()
         await release.wait()
+        handled.append(message.payload)
 
     async with cluster(0, config=CONFIG) as net:
 
@@ -431,7 +430,7 @@ async def test_sqlite_store_keeps_the_backlog_of_a_single_node(tmp_path):
 
         async with create() as node:
             await node.broadcast_many(ORDERS, "orders")
-            await until(lambda: handled and mailed == ORDERS)
+            await until(lambda: started.is_set() and mailed == ORDERS)
         release.set()
         async with create() as node:
             await node.broadcast(b"last", "orders")

@@ -14,7 +14,7 @@ from tests.rigs.marks import matrix
 from tests.rigs.private import filter_frames, virtual
 
 CONFIG = PlumtreeConfig()
-# The last three are still in the caches when a node returns after all five.
+# The last three are still in the caches when a crashed node returns after all five.
 EVENTS = [b"%d" % number for number in range(5)]
 INTERVAL_S = 18
 
@@ -74,10 +74,11 @@ async def test_gets_what_the_caches_hold_and_reports_the_rest(crashes, options):
         await audit.stop(crashes=crashes)
         await publish(net[0])
         await audit.start()
-        assert audit.handled == EVENTS[2:]
-        assert audit.alarms["tree_ids_missed"] == 2
+        lost = 2 if crashes else 0  # the caches keep more for a node that has said where it stops
+        assert audit.handled == EVENTS[lost:]
+        assert audit.alarms["tree_ids_missed"] == lost
         await asyncio.sleep(400)
-        assert audit.alarms["tree_ids_missed"] == audit.node.stats()["tree_ids_missed"] == 2
+        assert audit.alarms["tree_ids_missed"] == audit.node.stats()["tree_ids_missed"] == lost
 
 
 @pytest.mark.slow
@@ -161,7 +162,7 @@ async def test_iterator_beside_a_subscriber_starts_with_new_messages():
             await asyncio.sleep(8)
             await net[0].broadcast(b"new", "events")
             assert (await anext(events)).payload == b"new"
-        assert audit.handled[:3] == EVENTS[2:]
+        assert audit.handled[:5] == EVENTS
 
 
 @pytest.mark.slow
@@ -184,7 +185,7 @@ async def test_maps_and_subscribers_with_on_gap_raise_no_alarm(has_disk):
         await publish(net[0])
         async with create():
             await asyncio.sleep(200)
-        assert audit.handled == EVENTS[2:]
+        assert audit.handled == (EVENTS if has_disk else EVENTS[2:])
         assert not audit.alarms
 
 

@@ -78,7 +78,7 @@ async def test_restarted_node_gets_what_it_missed(reader, crashes):
         await reader.stop(net, crashes=crashes)
         await publish(net, b"missed")
         await reader.start(net)
-        repeated = [] if reader.storage == "disk" else [b"recent"]
+        repeated = [b"recent"] if crashes and reader.storage != "disk" else []
         assert reader.finished == [b"old", b"recent", *repeated, b"missed"]
 
 

@@ -89,19 +89,30 @@ ONE_KEY = {"key": lambda _: ""}
     ],
 )
 @virtual
-async def test_shutdown_reports_each_unfinished_message_once(function, options, has_store):
+async def test_shutdown_hands_over_each_unfinished_message_once(function, options, has_store):
     async with cluster(1) as net:
         store = MemoryStore() if has_store else None
         async with worker(net, function, store=store, retries=100, **options) as (_, losses):
-            assert losses == {}
-        started_count = options.get("concurrency", 1)
-        assert losses == {"messages_abandoned": started_count}
+            pass
         handled = []
         node = net.node("worker", store=store)
-        node.subscriber("orders", lambda message: handled.append(message.payload))
+        node.subscriber("orders", lambda each: handled.append((each.payload, each.redelivered)))
         async with node:
             await asyncio.sleep(5.0)
-        assert handled == PAYLOADS[started_count:]
+        started_count = options.get("concurrency", 1)
+        assert handled == [(each, index < started_count) for index, each in enumerate(PAYLOADS)]
+        assert losses == {}
+
+
+@pytest.mark.parametrize("function", [fail, hang])
+@pytest.mark.parametrize("concurrency", [1, 2])
+@virtual
+async def test_shutdown_without_a_peer_reports_each_unfinished_message_once(function, concurrency):
+    async with cluster(1) as net:
+        async with worker(net, function, retries=100, concurrency=concurrency) as (_, losses):
+            await net[0].leave()
+            await net[0].shutdown()
+        assert losses == {"messages_abandoned": len(PAYLOADS)}
 
 
 @pytest.mark.parametrize("has_left", [True, False])
@@ -126,8 +137,9 @@ async def test_shutdown_brings_a_distant_retry_forward(concurrency, has_left):
         assert (sorted(handled), losses) == (PAYLOADS, {})
 
 
+@pytest.mark.parametrize("has_successor", [False, True])
 @virtual
-async def test_shutdown_makes_all_remaining_attempts_but_not_at_once():
+async def test_shutdown_spreads_the_attempts_and_leaves_the_last_to_a_successor(has_successor):
     times = {payload: [] for payload in PAYLOADS}
 
     async def save(message):
@@ -136,10 +148,14 @@ async def test_shutdown_makes_all_remaining_attempts_but_not_at_once():
 
     async with cluster(1) as net:
         async with worker(net, save, retries=8, concurrency=3) as (_, losses):
+            if not has_successor:
+                await net[0].leave()
+                await net[0].shutdown()
+                await asyncio.sleep(0.1)
             stopped_at = time.monotonic()
-        assert [len(each) for each in times.values()] == [9] * 3
+        assert [len(each) for each in times.values()] == [8 if has_successor else 9] * 3
         assert all(each[-1] > stopped_at + 4.0 for each in times.values())
-        assert losses == {"messages_failed": 3}
+        assert losses == ({} if has_successor else {"messages_failed": 3})
 
 
 @pytest.mark.parametrize("options", [{}, {"group": "g", "durable": False}], ids=list)
@@ -262,8 +278,8 @@ async def test_message_is_reported_when_all_tasks_are_canceled(function, concurr
                 task.cancel()
             await asyncio.sleep(3.0)
             assert losses == {"messages_abandoned": concurrency}
-        # A restarted task has begun the second message, and the third goes to the next process.
-        assert losses == {"messages_abandoned": max(2, concurrency)}
+        # Any other message goes to the next process.
+        assert losses == {"messages_abandoned": concurrency}
 
 
 async def test_failure_in_a_thread_is_reported_after_its_task_was_canceled():
