@@ -26,6 +26,9 @@ SUBJECT_FIELDS = {
     "RelayedGrant.holder",  # not trusted: the key ID authenticates a grant
     "HandedKey.origin",  # not trusted: the key ID commits to it, and it is charged nothing
     "Absence.member",  # as for a checkpoint
+    "Absence.node_id",  # must match `member`
+    "Claim.member",  # believed only once a successor has been seen running
+    "Keep.entrusted",  # limited per identity of the sender
     "Checkpoint.member",  # from another member, trusted only as far as a join baseline
 }  # fmt: skip
 FRAME_TYPES = {type(each) for group in (*STREAMS.values(), *DATAGRAMS.values()) for each in group}

@@ -20,11 +20,11 @@ from plumtree_quic.wire.values import pack
 VERSIONS = Versions(wire.MAJOR, (wire.MINOR + 1, 0))
 EXTRA_FIELDS = ("of a later version", 7, (b"x", None))
 UNKNOWN_DATAGRAM = b"\x7e of a later version"
-# Hello, Goodbye, GraftRefused, CoverageWanted, Coverage, Rows, Records, Absence: arrays.
-ARRAYS = (0x01, 0x05, 0x13, 0x15, 0x16, 0x44, 0x46, 0x48)
+# Hello, Goodbye, GraftRefused, CoverageWanted, Coverage, Rows, Records, and from Absence to Claim.
+ARRAYS = (0x01, 0x05, 0x13, 0x15, 0x16, 0x44, 0x46, 0x48, 0x49, 0x4A, 0x4B)
 GRAFT = 0x11
 # By frame type: the field count without the optional fields, and their defaults.
-OPTIONAL = {0x01: (10, (b"",)), 0x15: (7, (0, b""))}
+OPTIONAL = {0x01: (10, (b"",)), 0x15: (7, (0, b"")), 0x48: (8, ("", (), False, 0))}
 RECORD_FIELDS, BUNDLE_FIELDS = 12, 13
 # The defaults of a record's handlers and policy digest.
 RECORD_DEFAULTS = ("", b"")

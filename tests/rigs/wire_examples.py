@@ -13,7 +13,17 @@ from cryptography.hazmat.primitives.asymmetric import mlkem, x25519
 
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages import Frame
-from plumtree_quic.messages.absences import Absence, Backlog, SubscriberName, Unread
+from plumtree_quic.messages.absences import (
+    Absence,
+    Backlog,
+    Claim,
+    Keep,
+    KeepReply,
+    Purpose,
+    Started,
+    SubscriberName,
+    Unread,
+)
 from plumtree_quic.messages.broadcast import (
     Announcement,
     Behind,
@@ -347,6 +357,32 @@ STREAMS: dict[str, tuple[Frame, ...]] = {
         ),
         Absence(KEY_B, EPOCH, 0, is_exact=False, positions=(Unread((KEY_A, EPOCH), 1, 0),)),
     ),
+    "absence with custody": (
+        Absence(
+            KEY_B,
+            EPOCH,
+            0,
+            is_exact=True,
+            positions=(Unread((KEY_A, EPOCH), 41, 40),),
+            backlogs=(
+                Backlog(
+                    SubscriberName(b"topics..", b"function"),
+                    is_shared=False,
+                    message_count=2,
+                    unread=(Unread((KEY_A, EPOCH), 30, 30), Unread((KEY_A, EPOCH), 40, 40)),
+                    started=(Started((KEY_A, EPOCH), 30, 1),),
+                    received=(Unread((KEY_A, EPOCH), 42, 43),),
+                    left_ms=EPOCH + 5,
+                ),
+            ),
+            node_id=BETA,
+            topics=("orders.*",),
+            purpose=Purpose.HAND_ON,
+        ),
+    ),
+    "keep": (Keep(True, (Unread((KEY_A, EPOCH), 30, 40),), ((KEY_B, EPOCH),)),),
+    "keep reply": (KeepReply(True, True, 11), KeepReply(False, False)),
+    "claim": (Claim(KEY_B, EPOCH),),
     "digest hashes": (
         DigestHashes(bytes(range(256)) * 8, round=1, is_joining=True),
         DigestHashes(bytes(2_048), round=31, wants_reply=True),

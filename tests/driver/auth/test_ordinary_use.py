@@ -8,13 +8,14 @@ import asyncio
 import functools
 import inspect
 from math import inf
+from random import Random
 
 import pytest
 
 from plumtree_quic import Message, Node, PlumtreeConfig, Policy, SyncConfig
 from plumtree_quic.driver.auth.quota import ALL_BUNDLES_PER_S, LIMITS
 from plumtree_quic.driver.auth.sealer import MAX_SINGLE_TOPIC_KEYS
-from plumtree_quic.messages.absences import Absence
+from plumtree_quic.messages.absences import Absence, Claim, Keep, KeepReply
 from plumtree_quic.messages.broadcast import (
     Behind,
     Checkpoint,
@@ -161,7 +162,30 @@ async def test_short_lived_publishers_run_back_to_back(meter, name):
                 await net[0].broadcast(b"")
                 await script.broadcast(b"")
                 if number % 10 == 0:
-                    await asyncio.sleep(1)  # a checkpoint omits the last moments of a process
+                    await asyncio.sleep(1)
+
+
+@pytest.mark.slow
+@scenario(Keep, KeepReply, Claim)
+async def test_subscriber_with_a_large_backlog_restarts_in_a_loop(meter):
+    async def index(message):
+        await asyncio.sleep(0.1)
+
+    async with cluster(0, config=PlumtreeConfig(shutdown_timeout=1)) as net:
+        web = net.node("web")
+        await web.start()
+        for number in range(8):
+            shop = net.node("shop")
+            shop.subscriber("orders", index)
+            async with shop:
+                await shop.ready()
+                if number == 0:
+                    for _ in range(200):
+                        await web.broadcast(Random(1).randbytes(30_000), "orders")
+                    await net.node("new").start()
+                    await asyncio.sleep(3)
+                    await web.leave()
+                await asyncio.sleep(0.5)
 
 
 @pytest.mark.slow

@@ -135,6 +135,40 @@ def test_held_over_chunk_is_evicted_before_newer_messages():
     assert index.held.ranges() == [(3, 4)]
 
 
+def cache_with_owed(counts):
+    """Return a cache with room for 30 bundles, and the index of what each sponsor has added."""
+    size = len(bundle(1).raw) + ENTRY_OVERHEAD_BYTES
+    cache = Cache(60, inf, 1.0, max_bytes=30 * size + 3 * INDEX_OVERHEAD_BYTES, max_owed_s=300.0)
+    indexes = {sponsor: BundleIndex() for sponsor in counts}
+    for sponsor, count in counts.items():
+        for seq in range(1, count + 1):
+            cache.put_owed(sponsor, held(indexes[sponsor], seq), 0.0)
+    return cache, indexes
+
+
+def test_sponsor_can_neither_fill_the_cache_nor_displace_a_smaller_one():
+    _, indexes = cache_with_owed({BUSY: 100})
+    assert 15 < indexes[BUSY].held.size <= 22
+    _, indexes = cache_with_owed({QUIET: 14, BUSY: 100})
+    assert indexes[QUIET].held.ranges() == [(1, 14)]
+
+
+def test_owed_bundles_are_evicted_before_any_unexpired_one():
+    cache, indexes = cache_with_owed({QUIET: 10})
+    index = BundleIndex()
+    for seq in range(1, 33):
+        cache.put(BUSY, held(index, seq))
+    assert (index.held.size, indexes[QUIET].held.size) == (32, 0)
+
+
+def test_bundle_stays_while_any_sponsor_is_owed_it():
+    cache, _ = cache_with_owed({QUIET: 3})
+    cache.expire(100.0, lambda entry: BUSY if entry.first > 1 else None)
+    assert len(cache) == 2
+    cache.expire(300.0, lambda _: BUSY)
+    assert len(cache) == cache.size_bytes == 0
+
+
 class Publishers:
     """A cache with one stream for each identity."""
 

@@ -1,6 +1,5 @@
 """What a peer remembers of a stopped member, for how long, and whom it believes."""
 
-from plumtree_quic.ids import MemberKey
 from plumtree_quic.messages.absences import Absence, Unread
 from plumtree_quic.messages.broadcast import Gossip
 from plumtree_quic.proto.broadcast.join.absences import MAX_ABSENCE_S, MAX_ABSENCES
@@ -29,7 +28,7 @@ def on_return(me, now, epoch=2):
 
 def stopped(since=3.5):
     me = core_with(range(1, 6))
-    me.baseline.absences.on_stopped(key("back"), 1, since, (), 5.0)
+    me.baseline.absences.on_stopped(node("back"), 1, since, (), 5.0)
     return me
 
 
@@ -52,7 +51,7 @@ def test_oldest_absence_is_forgotten_at_the_limit():
     me = stopped()
     for number in range(MAX_ABSENCES):
         assert me.baseline.absences.is_absent(key("back"))
-        me.baseline.absences.on_stopped(MemberKey(number.to_bytes(16)), 1, 5.0, (), 5.0)
+        me.baseline.absences.on_stopped(node(f"n{number}"), 1, 5.0, (), 5.0)
     assert on_return(me, 10.0) == []
 
 
@@ -78,7 +77,7 @@ def test_each_absence_keeps_its_own_position():
     me = stopped()
     for seq in (6, 7):
         me.receive(OTHER, Gossip(1, bundle(seq)), float(seq))
-        me.baseline.absences.on_stopped(key(f"later-{seq}"), 1, seq - 0.5, (), float(seq))
+        me.baseline.absences.on_stopped(node(f"later-{seq}"), 1, seq - 0.5, (), float(seq))
     frames = [me.baseline.absences.for_member(key(f"later-{seq}"), 2, 10.0) for seq in (6, 7)]
     assert [each.positions for each in frames] == [(Unread(STREAM, 6, 7),), (Unread(STREAM, 7, 7),)]
     assert on_return(me, 10.0) == [(Unread(STREAM, 4, 7),)]
@@ -87,8 +86,8 @@ def test_each_absence_keeps_its_own_position():
 def test_position_outlasts_the_absence_that_recorded_it():
     me = stopped(since=6.0)
     absences = me.baseline.absences
-    absences.on_stopped(key("second"), 1, 2_000.0, (), 2_000.0)
+    absences.on_stopped(node("second"), 1, 2_000.0, (), 2_000.0)
     me.receive(OTHER, Gossip(1, bundle(6)), 3_000.0)
-    absences.on_stopped(key("third"), 1, 4_000.0, (), 4_000.0)
+    absences.on_stopped(node("third"), 1, 4_000.0, (), 4_000.0)
     assert not absences.is_absent(key("back"))
     assert absences.for_member(key("second"), 2, 4_000.0).positions == (Unread(STREAM, 6, 6),)

@@ -1,0 +1,122 @@
+"""An iterator resumes over a restart, also if it closes a little early or reopens a little late."""
+
+import asyncio
+import time
+
+import pytest
+
+from plumtree_quic.resume.backlogs import CLOSE_GRACE_S
+from plumtree_quic.testing import cluster
+from tests.pubsub.test_handover import CONFIG, ORDERS, Shop, storages
+from tests.rigs.private import payloads, take_all, virtual
+
+pytestmark = pytest.mark.slow
+
+
+async def read(orders, count):
+    return [(await anext(orders)).payload for _ in range(count)]
+
+
+@storages
+@pytest.mark.parametrize("order", [{}, {"order": "fifo"}], ids=list)
+@virtual
+async def test_iterator_that_closes_early_and_reopens_late_misses_nothing(storage, order):
+    async with cluster(1, config=CONFIG) as net:
+        shop = Shop(net, storage)
+        await shop.start(shop.mail)
+        async with shop.node.subscribe("orders", **order) as orders:
+            await asyncio.sleep(3)
+            await net[0].broadcast_many(ORDERS[:20], "orders")
+            received = await read(orders, 5)
+        await net[0].broadcast_many(ORDERS[20:30], "orders")
+        await asyncio.sleep(CLOSE_GRACE_S - 2)
+        await shop.stop()
+        await net[0].broadcast_many(ORDERS[30:], "orders")
+        await shop.start(shop.mail)
+        await asyncio.sleep(25)
+        received += payloads(await take_all(shop.node.subscribe("orders", **order), 5))
+        assert received == shop.mailed == ORDERS
+        assert not shop.alarms
+
+
+@storages
+@virtual
+async def test_iterator_without_a_backlog_gets_the_restarts_messages_when_it_reopens(storage):
+    async with cluster(1, config=CONFIG) as net:
+        shop = Shop(net, storage)
+        await shop.start()
+        orders = shop.node.subscribe("orders")
+        await asyncio.sleep(3)
+        await shop.stop()
+        del orders
+        await net[0].broadcast_many(ORDERS, "orders")
+        await shop.start()
+        await asyncio.sleep(20)
+        assert payloads(await take_all(shop.node.subscribe("orders"))) == ORDERS
+
+
+@pytest.mark.parametrize("storage", ["none", "disk"])
+@pytest.mark.parametrize(("closed_s", "down_s"), [(CLOSE_GRACE_S + 2, 1), (1, 70)])
+@virtual
+async def test_iterator_that_closed_long_ago_starts_with_new_messages(storage, closed_s, down_s):
+    async with cluster(1, config=CONFIG) as net:
+        shop = Shop(net, storage)
+        await shop.start()
+        async with shop.node.subscribe("orders") as orders:
+            await asyncio.sleep(3)
+            await net[0].broadcast_many(ORDERS, "orders")
+            await read(orders, 5)
+        await asyncio.sleep(closed_s)
+        await shop.stop()
+        await asyncio.sleep(down_s)
+        await shop.start()
+        assert await take_all(shop.node.subscribe("orders"), 5) == []
+        await asyncio.sleep(400)
+        await shop.stop()
+        assert not shop.alarms
+        assert not net[0].stats()["messages_unclaimed"]
+
+
+@virtual
+async def test_script_that_takes_one_price_never_falls_behind():
+    async def publish():
+        while True:
+            await net[0].broadcast(b"%f" % time.time(), "price")
+            await asyncio.sleep(1)
+
+    async with cluster(1, config=CONFIG) as net:
+        publishing = asyncio.create_task(publish())
+        for _ in range(5):
+            async with net.node("script") as node:
+                await asyncio.sleep(3)
+                async with node.subscribe("price") as prices:
+                    assert time.time() - float((await anext(prices)).payload) < 1
+                    await asyncio.sleep(2)
+            await asyncio.sleep(10)
+        publishing.cancel()
+
+
+@virtual
+async def test_iterator_that_reads_during_a_subscribers_stop_repeats_nothing():
+    async def publish():
+        for payload in ORDERS:
+            await net[0].broadcast(payload, "orders")
+            await asyncio.sleep(0.1)
+
+    async def consume(orders):
+        received.extend([each.payload async for each in orders])
+
+    received = []
+    async with cluster(1, config=CONFIG) as net:
+        shop = Shop(net)
+        await shop.start(shop.index)
+        reading = asyncio.create_task(consume(shop.node.subscribe("orders")))
+        await asyncio.sleep(3)
+        publishing = asyncio.create_task(publish())
+        await asyncio.sleep(1.05)
+        await shop.stop()
+        await reading
+        await shop.start(shop.index)
+        await publishing
+        received += payloads(await take_all(shop.node.subscribe("orders"), 15))
+        assert received == shop.indexed == ORDERS
