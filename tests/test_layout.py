@@ -110,7 +110,9 @@ def is_used(function, path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["maps", "pubsub", "queues", "queues/job_store", "rpc", "runtime"])
+@pytest.mark.parametrize(
+    "name", ["maps", "pubsub", "queues", "queues/job_store", "resume", "rpc", "runtime"]
+)
 def test_map_of_a_package_names_the_function_that_enforces_each_invariant(name):
     text = (PACKAGE / name / "__init__.py").read_text()
     table = text.partition(" Enforced by\n")[2].partition("\n\n")[0]
@@ -120,6 +122,8 @@ def test_map_of_a_package_names_the_function_that_enforces_each_invariant(name):
         if name == "queues/job_store":
             file = file.replace("protocol/", "queues/protocol/job_store/")
             file = file.replace("publisher/", "queues/publisher/")
+        if name == "resume":
+            file = file.replace("join/", "proto/broadcast/join/")
         path = PACKAGE / name / file if (PACKAGE / name / file).exists() else PACKAGE / file
         assert is_implemented(function, path), (file, function)
         assert is_used(function, path), (file, function)

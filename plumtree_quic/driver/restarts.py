@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING
 import attrs
 
 from plumtree_quic import wire
-from plumtree_quic.ids import MemberKey, NodeId
+from plumtree_quic.ids import MemberKey
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.absences import MAX_POSITIONS, Absence, Backlog, Unread
 from plumtree_quic.proto.broadcast.join.checkpoints import make_checkpoint
+from plumtree_quic.proto.broadcast.join.custody import Unclaimed
 from plumtree_quic.proto.broadcast.join.positions import most_recent
 from plumtree_quic.proto.broadcast.join.refetch import Successor
 from plumtree_quic.proto.broadcast.plumtree import REPAIR_WINDOW_S, Plumtree
@@ -37,13 +38,14 @@ class Restarts:
         broadcasts.custody.unread_s = self._unread_s
         broadcasts.baseline.stopped_ms = self._stopped_ms
 
-    def _run(self, step: Callable[[float, list[Effect]], None]) -> None:
+    def _run[T](self, step: Callable[[float, list[Effect]], T]) -> T:
         effects: list[Effect] = []
         now = self._driver.loop.time()
-        step(now, effects)
+        result = step(now, effects)
         if effects:
             self._driver.perform(effects, now)
             self._driver.schedule_turn()
+        return result
 
     # --- running ----------------------------------------------------------------------------------
 
@@ -72,16 +74,15 @@ class Restarts:
         return self._driver.core.broadcasts.baseline.absences.claim_window_s
 
     @property
-    def is_custodian(self) -> bool:
-        """Whether this node answers for a backlog of a stopped member."""
-        return bool(self._driver.core.broadcasts.custody.entrusted)
+    def has_unclaimed(self) -> bool:
+        """Whether `pop_unclaimed` has work."""
+        return bool(self._driver.core.broadcasts.custody.unclaimed(self._driver.loop.time()))
 
-    def pop_unclaimed(self) -> list[tuple[NodeId, int]]:
+    def pop_unclaimed(self) -> list[Unclaimed]:
         """Return and count the backlogs that no process has claimed in time."""
-        return self._count(self._driver.core.broadcasts.custody.pop_unclaimed)
+        return self._count(self._run(self._driver.core.broadcasts.custody.pop_unclaimed))
 
-    def _count(self, find: Callable[[float], list[tuple[NodeId, int]]]) -> list[tuple[NodeId, int]]:
-        losses = find(self._driver.loop.time())
+    def _count(self, losses: list[Unclaimed]) -> list[Unclaimed]:
         self._driver.core.broadcasts.counters.messages_unclaimed += sum(size for _, size in losses)
         return losses
 
@@ -228,6 +229,6 @@ class Restarts:
         """See `Handover.has_old_neighbor`."""
         return self._driver.core.broadcasts.handover.has_old_neighbor
 
-    def pop_stranded(self) -> list[tuple[NodeId, int]]:
+    def pop_stranded(self) -> list[Unclaimed]:
         """Return and count what no running node keeps for the stopped members."""
-        return self._count(self._driver.core.broadcasts.handover.stranded)
+        return self._count(self._driver.core.broadcasts.handover.stranded(self._driver.loop.time()))

@@ -1,9 +1,9 @@
 """Pub/sub: broadcasts and subscriptions. Start at broadcaster.py to send, delivery.py to receive.
 
 Every accepted broadcast is delivered once to each live node, and publishers wait for slow nodes and
-subscribers. A subscriber that makes progress misses no message in a burst or a graceful restart,
-within the time and byte limits of its peers. With `ack="manual"`, delivery is at least once, even
-after a crash. Files without a directory are in this package.
+subscribers. A subscriber that handles 16 kB/s misses no message in a burst. With `ack="manual"`,
+delivery is at least once, even after a crash. resume/ covers graceful restarts. Files without a
+directory are in this package.
 
 Invariant                                             File                         Enforced by
 ----------------------------------------------------  ---------------------------  ---------------
@@ -25,18 +25,11 @@ A slow subscriber slows its publishers
   This node's broadcasts wait for it, if `own=True`   backpressure.py              wait_for_room
   Nobody waits for a subscriber that is hung          backlog.py                   is_paced
   A buffer that still overflows obeys `when_full`     api/buffer.py                add
-A graceful restart keeps each subscriber's backlog (its unprocessed messages)
-  It is saved in the store, if there is one           resume/stopping.py           save
-  Without a store on disk, the peers remember it      resume/stopping.py           send
-  Only the same subscriber inherits it                resume/readers.py            is_heir
-  Other subscribers do not get it again               resume/starting.py           _restrict
 A durable subscription delivers at least once
   It resumes at its first unacknowledged message      delivery.py                  _start_catch_up
   It skips the later ones that were acknowledged      catchup.py                   _with_acks
   It fails if an unread message was evicted           catchup.py                   _skip_to
 Losses are reported
-  A backlog that cannot be handed over is counted     resume/stopping.py           report
-  So is one that no subscriber claims in time         resume/starting.py           due_ticks
   A node that has lost messages calls `on_gap`        subscribers.py               on_losses
   So does one that was away for too long              absence.py                   on_event
 Private messages stay private

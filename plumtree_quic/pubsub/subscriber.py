@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextvars import Context
 from typing import TYPE_CHECKING
 
@@ -112,12 +112,26 @@ class NodeSubscriber(SubscriberRunner):
         queued = [*(message for message, _ in self.queue), *self.batch.copy()]
         return [each for each in queued if isinstance(each, Message)]
 
-    def hand_over(self, take: TakeBacklog) -> None:
-        """Stop, if `take` accepts the messages that are not finished."""
+    def hand_over(self, take: TakeBacklog, exempt: Callable[[], Collection[UserCall]]) -> None:
+        """Stop, if `take` accepts the messages that are not finished.
+
+        A call that is `exempt` has asked for the shutdown, and would stop the next process too.
+        """
+
+        def started() -> list[Message]:
+            callers = exempt()
+            attempts = self.attempts.copy().values()
+            ids = {
+                each.id
+                for context, _, each in attempts
+                if each and context[current_call] in callers
+            }
+            return [each for each in self.unfinished() if each.id not in ids]
+
         if self.subscription is None or self.is_stopped:
             return
         self.is_stopped = True  # first, because a thread may be taking the next message
-        self.is_stopped = take(self.subscription, self.unstarted(), self.unfinished)
+        self.is_stopped = take(self.subscription, self.unstarted(), started)
         self.retrier.keeps_unfinished = self.is_stopped
 
     def report_unprocessed(self, call_count: int = 0, *, is_bookmarked: bool = False) -> None:

@@ -154,15 +154,18 @@ class Backlogs:
 
     def unread_s(self) -> float:
         """Return for how long the oldest unfinished message has waited, or -inf."""
-        buffers = [
-            buffer_of(each) for each, reader in self._readers if reader.can_resume and each.is_open
-        ]
+        lagging = (
+            (each, reader) for each, reader in self._readers if each.pending and each.is_open
+        )
+        buffers = [buffer_of(each) for each, reader in lagging if reader.can_resume]
         buffers += [each.buffer for each in (*self._iterators.values(), *self._closed.values())]
         heads = (first for each in buffers for first in islice(each.messages(), 1))
         messages = chain(heads, self._subscribers.taken())
         return time.monotonic() - min((each.received_at for each in messages), default=inf)
 
-    def _close(self, subscription: AnySubscription, reader: Reader, end: int) -> _Closed:
+    def _close(
+        self, subscription: AnySubscription, reader: Reader, end: int, seen: Ranges | None = None
+    ) -> _Closed:
         delivery = self._delivery
         incomplete = delivery.incomplete_for(subscription) if self._has_store else ()
         # A part of the previous process's backlog may still be on its way.
@@ -179,7 +182,7 @@ class Backlogs:
             end=end,
             spanning=[Unread((origin, epoch), seq, seq) for origin, epoch, seq in incomplete],
             missing=missing,
-            seen=delivery.restarts.seen(delivery.incomplete()),
+            seen=delivery.restarts.seen(delivery.incomplete()) if seen is None else seen,
             is_live=delivery.subscriptions.catch_up_for(subscription) is None,
             closed_at=time.monotonic(),
         )
@@ -223,6 +226,13 @@ class Backlogs:
 
     def _of_iterators(self, first_missed: Mapping[StreamKey, int]) -> Iterator[Unfinished]:
         delivery = self._delivery
+        # A gateway can have thousands of iterators, so do the work for each stream only once.
+        seen = delivery.restarts.seen(delivery.incomplete())
+        first_missed = {
+            key: seq
+            for key, seq in first_missed.items()
+            if key in seen and seq <= seen[key].highest
+        }
         open_names = set()
         for subscription, reader in self._readers:
             if reader.options.subscriber is not None or not (
@@ -230,7 +240,7 @@ class Backlogs:
             ):
                 continue
             open_names.add(reader.name)
-            closed = self._close(subscription, reader, delivery.next_offset_of(subscription))
+            closed = self._close(subscription, reader, delivery.next_offset_of(subscription), seen)
             closed.unstarted = held_messages(subscription)
             # An iterator receives until the node has left. Like what a closed subscriber misses in
             # that time, those messages are no backlog to raise an alarm about.
@@ -301,7 +311,8 @@ class Backlogs:
     def collect(self, first_missed: Mapping[StreamKey, int]) -> list[Unfinished]:
         """Return the backlogs as they are now, the most important first."""
         backlogs = [*self.of_subscribers(first_missed), *self._of_iterators(first_missed)]
-        return sorted(backlogs, key=lambda each: each.is_transient)
+        transient = [each for each in backlogs if each.is_transient]
+        return [each for each in backlogs if not each.is_transient] + transient[:MAX_BACKLOGS]
 
     def _describe(self, closed: _Closed, first_missed: Mapping[StreamKey, int]) -> Unfinished:
         inherited = closed.reader.backlog

@@ -23,6 +23,7 @@ from plumtree_quic.messages.absences import (
     Backlog,
     SavedBacklog,
     SavedBacklogs,
+    SubscriberName,
     Unread,
 )
 from plumtree_quic.pubsub.catchup import PAGE_BYTES
@@ -91,6 +92,8 @@ class Stopping(Feature):
         )
         # The backlogs as they were last sent or saved.
         self._unfinished: list[Unfinished] | None = None
+        # The names of the subscriptions at that time, by their topics.
+        self._names: dict[bytes, set[SubscriberName]] = {}
         # How many of the messages that the peers were given count if they are lost.
         self._sent_count = 0
         self._has_old_neighbor = False
@@ -102,7 +105,7 @@ class Stopping(Feature):
         """Release closed iterators, and report other members' unclaimed backlogs."""
         if self.backlogs.has_closed_iterators:
             yield self.backlogs.expire
-        if self._restarts.is_custodian:
+        if self._restarts.has_unclaimed:
             yield self._report_unclaimed
 
     def begin(self) -> None:
@@ -111,17 +114,29 @@ class Stopping(Feature):
             self.backlogs.stopping_at = time.monotonic()
             self.backlogs.expire()
 
+    def _collect(self, first_missed: Mapping[StreamKey, int]) -> list[Unfinished]:
+        self._unfinished = self.backlogs.collect(first_missed)
+        readers = [each.reader for each in self._unfinished]
+        readers += [reader for each, reader in self._resumption.readers if each.is_open]
+        self._names = {}
+        for name in (each.name for each in readers if each.can_resume):
+            self._names.setdefault(name.topics, set()).add(name)
+        return self._unfinished
+
+    def _unread_inheritance(self) -> list[Backlog]:
+        """Return the previous process's backlogs of which this one has started nothing."""
+        resumption = self._resumption
+        backlogs = [each for each in resumption.unclaimed if not resumption.is_expired(each)]
+        if self._subscribers.has_never_run and resumption.saved is None:
+            readers = (each for _, each in resumption.readers if each.is_registered)
+            backlogs += [each.backlog for each in readers if each.backlog is not None]
+        return backlogs
+
     def _backlog(self, unfinished: Unfinished, unread: Sequence[Unread], count: int) -> Backlog:
         name = unfinished.reader.name
-        others = [each.reader for each in self._unfinished or ()]
-        others += [reader for each, reader in self._resumption.readers if each.is_open]
-        is_shared = any(
-            each.can_resume and each.name.topics == name.topics and each.name != name
-            for each in others
-        )
         return Backlog(
             name=name,
-            is_shared=is_shared,
+            is_shared=len(self._names[name.topics]) > 1,
             message_count=count,
             unread=tuple(unread),
             started=unfinished.started,
@@ -161,22 +176,16 @@ class Stopping(Feature):
 
     def _fetchable_backlogs(self, first_missed: Mapping[StreamKey, int]) -> list[Backlog]:
         """Return the backlogs that fit in a frame."""
-        self._unfinished = self.backlogs.collect(first_missed)
-        resumption = self._resumption
-        carried = [each for each in resumption.unclaimed if not resumption.is_expired(each)]
-        if self._subscribers.has_never_run:
-            readers = (each for _, each in resumption.readers if each.is_registered)
-            carried += [each.backlog for each in readers if each.backlog is not None]
-        carried = [] if resumption.saved else list(map(self._extend, carried))
+        unfinished = self._collect(first_missed)
+        carried = (
+            [] if self._resumption.saved else list(map(self._extend, self._unread_inheritance()))
+        )
         # Losing a backlog is worse than repeating a part of it, so gaps get only the spare room.
         spare = MAX_BACKLOG_RANGES - sum(each.range_count for each in carried)
-        spare -= sum(
-            self._fetchable(each, 0).range_count
-            for each in self._unfinished
-            if not each.is_transient
-        )
+        lasting = (each for each in unfinished if not each.is_transient)
+        spare -= sum(self._fetchable(each, 0).range_count for each in lasting)
         candidates = []
-        for each in self._unfinished:
+        for each in unfinished:
             backlog = self._fetchable(each, max(0, min(spare, MAX_BACKLOG_GAPS)))
             spare -= len(backlog.unread) - len({entry.stream for entry in backlog.unread})
             if backlog.range_count or each.reader.options.subscriber is None:
@@ -218,8 +227,7 @@ class Stopping(Feature):
     def find_in_store(self) -> None:
         """Start looking up the store offset at which each backlog begins."""
         if self._store is not None:
-            self._unfinished = self.backlogs.collect({})
-            for unfinished in self._unfinished:
+            for unfinished in self._collect({}):
                 for unread in unfinished.ranges(0):
                     self._read(unfinished, unread, is_first=True)
 
@@ -295,7 +303,7 @@ class Stopping(Feature):
             backlogs = list(self.backlogs.of_subscribers({}))
         for each in backlogs:
             _report_given_up(each, failures)
-        count = sum(map(resumption.unreported, resumption.unclaimed))
+        count = sum(map(resumption.unreported, self._unread_inheritance()))
         count += self.backlogs.count_untaken() + sum(each.count for each in backlogs)
         # A neighbor of 0.10.0 raises no alarm if the next process has another name.
         has_old_holder = is_announced and self._has_old_neighbor and not self._has_instance_name

@@ -1,12 +1,11 @@
 """Leaves the messages that a stopping node cannot deliver yet to its next process.
 
 They are incomplete, wait for a key, or are held back by a FIFO subscription. With a store, the
-bookmark rewinds the subscribers to them. Unless that store is on disk, the LEFT update asks peers
-to resend them. Messages that have waited so long that they may be lost anyway are reported instead.
+bookmark rewinds the subscribers to them. Unless that store is on disk, the node's position in
+each stream precedes them. Those that have waited so long that they may be lost anyway are reported.
 
-The next process also gets the later messages of the same publishing process again. With a FIFO
-subscription, it gets those of that publisher's later processes too, and with a store, the later
-ones of every publisher.
+A FIFO subscription of the next process also gets the later messages of that publisher again. With a
+store on disk, every subscription gets those of all publishers.
 """
 
 import time

@@ -143,21 +143,30 @@ async def test_copies_from_a_skewed_clock_last_for_the_whole_window(skew_s):
         assert (site.handled, site.alarms) == (ORDERS, {})
 
 
+@pytest.mark.parametrize("custodian", ["stays", "leaves", "crashes"])
 @virtual
-async def test_unclaimed_backlog_raises_one_alarm_that_names_the_member(caplog):
+async def test_unclaimed_backlog_raises_one_alarm_that_names_the_member(custodian, caplog):
     async with site_of() as site:
-        web, *_ = [await site.start(name) for name in ("web", "second", "third")]
+        peers = [await site.start(name) for name in ("web", "second", "third")]
         billing = await site.start("billing#a", site.handle)
-        await publish(web)
+        await publish(peers[0])
         await stop(billing)
-        await stop(web)
+        (chosen,) = (each for each in peers if inside.tree(inside.core(each)).custody.entrusted)
+        if custodian == "leaves":
+            await stop(chosen)
+        elif custodian == "crashes":
+            site.net.crash(chosen)
         await asyncio.sleep(CLAIM_WINDOW_S - 10)
         assert not site.alarms
+        await asyncio.sleep(60)
+        await site.start("late")
         await asyncio.sleep(60)
     assert [(reason, count) for (_, reason), count in site.alarms.items()] == [
         ("messages_unclaimed", len(ORDERS))
     ]
-    (record,) = (each for each in caplog.records if each.event == "subscriber.unclaimed")
+    (record,) = (
+        each for each in caplog.records if getattr(each, "event", "") == "subscriber.unclaimed"
+    )
     assert record.member == billing.id
 
 
@@ -284,6 +293,7 @@ async def test_new_instance_inherits_when_its_whole_identity_was_down(peer_count
         await publish(web, ORDERS[20:])
         await asyncio.sleep(90)
         await site.resume("billing#b")
+        await site.start("late")
         await asyncio.sleep(CLAIM_WINDOW_S)
         assert (site.handled, site.alarms) == (ORDERS, {})
 
@@ -359,6 +369,24 @@ async def test_message_that_outlasts_every_process_is_given_up(has_disk):
             billing = await site.start("billing", handle, store=disk)
         assert site.handled == ORDERS[1:]
         assert site.alarms == {("billing", "messages_abandoned"): 1}
+
+
+@pytest.mark.parametrize("has_disk", [False, True])
+@virtual
+async def test_message_that_stops_its_node_does_not_stop_the_next_process(has_disk):
+    async def handle(message):
+        site.handled.append(message.payload)
+        await billing.leave()
+        await billing.shutdown()
+
+    disk = Disk() if has_disk else None
+    async with site_of() as site:
+        web = await site.start("web")
+        billing = await site.start("billing", handle, store=disk)
+        await web.broadcast(b"stop", "orders")
+        await billing.wait_closed()
+        billing = await site.start("billing", handle, store=disk)
+        assert (site.handled, site.alarms) == ([b"stop"], {})
 
 
 @virtual

@@ -203,6 +203,7 @@ class Handover:
         if self.is_accepted and request is not None:
             for process in request.entrusted:
                 self._custody.entrusted.pop(process, None)
-        was_needless = request is None and bool(self._staying(takes_custody=True))
+        has_asked = request is not None and request.is_final
+        was_needless = not has_asked and bool(self._staying(takes_custody=True))
         has_holder = self.is_accepted or was_needless or self.has_old_neighbor
         return list(self._custody.stranded(now, has_holder=has_holder))

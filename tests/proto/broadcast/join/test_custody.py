@@ -80,7 +80,7 @@ def test_one_identity_can_leave_only_so_many_backlogs():
     frames = (absence(node(f"made-up-{n}"), purpose=Purpose.HAND_ON) for n in range(1_000))
     accepted_count = sum(entrust(me, each) for each in frames)
     assert accepted_count == MAX_TAKEN_PER_IDENTITY // 2
-    assert len(me.custody.pop_unclaimed(WINDOW_S + 1)) == accepted_count
+    assert len(me.custody.pop_unclaimed(WINDOW_S + 1, [])) == accepted_count
 
 
 def test_hearsay_cannot_stop_a_live_member():
@@ -108,7 +108,7 @@ def test_relayed_claim_counts_only_if_a_successor_has_started(has_successor):
     assert sent(me.receive(OTHER, claim, 2.0), Claim) == []
     if has_successor:
         me.baseline.absences.on_joined(node("leaver#b"), 3.0)
-    assert me.custody.pop_unclaimed(WINDOW_S + 1) == ([] if has_successor else [(LEAVER, 3)])
+    assert me.custody.pop_unclaimed(WINDOW_S + 1, []) == ([] if has_successor else [(LEAVER, 3)])
 
 
 def test_absence_cannot_name_another_member():
