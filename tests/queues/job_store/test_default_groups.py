@@ -10,7 +10,7 @@ from plumtree_quic.queues.job_store import job_store, saved_ledgers
 from plumtree_quic.queues.protocol.job_store import directory, lifetime, notice_table
 from plumtree_quic.queues.replica.offers import Offers
 from tests.rigs.copies import Disk
-from tests.rigs.default_groups import KINDS, kept_names, open_shop
+from tests.rigs.default_groups import KINDS, LAN, kept_names, open_shop
 from tests.rigs.durable import kept, key_of, logged, problems
 from tests.rigs.marks import matrix
 from tests.rigs.private import virtual
@@ -48,6 +48,11 @@ def assert_exact(shop, first=0):
 # --- the first start ------------------------------------------------------------------------------
 
 
+async def age_cluster():
+    """Wait until the members would remember a group that has run before."""
+    await asyncio.sleep(LAN.message_cache_ttl)
+
+
 @each_kind
 @each_order
 @virtual
@@ -55,6 +60,7 @@ async def test_first_job_is_as_prompt_as_that_of_a_plain_group(kind, options):
     async def first_job_s(durable):
         async with open_shop(**kind, **options, durable=durable) as shop:
             gaps = []
+            await age_cluster()
             await shop.open()
             await shop.publish(3)
             started_at = time.monotonic()
@@ -76,6 +82,7 @@ async def test_first_job_is_as_prompt_as_that_of_a_plain_group(kind, options):
 @virtual
 async def test_new_group_runs_no_earlier_message(kind, store):
     async with open_shop(**kind) as shop:
+        await age_cluster()
         await shop.open(store=store())
         await shop.publish(5)
         await asyncio.sleep(10)
