@@ -21,9 +21,10 @@ from plumtree_quic.errors import IdentityConflict, JoinError, NodeClosed, Plumtr
 from plumtree_quic.node.status import NodeStatus
 from plumtree_quic.pubsub.broadcaster import Broadcaster
 from plumtree_quic.pubsub.join_buffer import JoinBuffer
+from plumtree_quic.resume.state_file import ResumeFile
 from plumtree_quic.runtime.feature import Feature, Startup, Tick
 from plumtree_quic.runtime.state import MEMBER_LIST_TIMEOUT_S, NodeState
-from plumtree_quic.runtime.state_dir import KnownPeer
+from plumtree_quic.runtime.state_dir import KnownPeer, StateDir
 from plumtree_quic.runtime.supervisor import SupervisedTask
 
 logger = logging.getLogger("plumtree_quic")
@@ -66,6 +67,7 @@ class Joiner(Feature):
     _status: NodeStatus
     _broadcaster: Broadcaster
     _seed_dialer: Seeds
+    _resume_file: ResumeFile
     _seeds: Sequence[str]
     _known_peers: Sequence[KnownPeer]
     is_automatic: bool
@@ -168,19 +170,21 @@ class Joiner(Feature):
         state = self._state
         if (state_dir := state.slot.state_dir) is not None:
             self._seed_dialer.dial_remembered(self._known_peers)
-            save_peers = partial(
-                state_dir.save_peers_periodically,
-                members=self._status.members,
-                local_id=state.node_id,
-                closed=state.links_closed,
-                dial=self._seed_dialer.dial_remembered,
-            )
-            state.peers_writer = SupervisedTask("known peers", save_peers)
+            state.peers_writer = SupervisedTask("known peers", partial(self._save_state, state_dir))
         if self.is_automatic and self._dial(self._seeds):
             self._status.has_join_started = True
             buffer = JoinBuffer(state, self._broadcaster.publisher, self._config)
             self._broadcaster.join_buffer = buffer
             state.tasks.append(SupervisedTask("join", partial(self._join_and_flush, buffer)))
+
+    async def _save_state(self, state_dir: StateDir) -> None:
+        await state_dir.save_peers_periodically(
+            members=self._status.members,
+            local_id=self._state.node_id,
+            closed=self._state.links_closed,
+            dial=self._seed_dialer.dial_remembered,
+        )
+        await self._resume_file.save_stop()
 
     async def _join_and_flush(self, buffer: JoinBuffer) -> None:
         try:

@@ -98,7 +98,7 @@ class NodeState:
         scrapes: when its metrics were read, if ever.
         peer_waiters: woken when a link comes up, or a member joins, leaves or fails.
         tasks: background tasks that run until the node closes.
-        peers_writer: saves the known peers periodically, and a last time after `links_closed`.
+        peers_writer: saves the known peers periodically, and the last files after `links_closed`.
         are_clients_busy: returns True while local clients are still receiving or acking messages.
         stop_clients: makes their subscriptions keep every message that a client has not received.
         accepts_broadcasts: set to False when shutdown starts to flush the accepted broadcasts.
