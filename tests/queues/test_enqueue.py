@@ -27,7 +27,7 @@ from plumtree_quic.queues import enqueuer
 from plumtree_quic.security import certs
 from plumtree_quic.testing import cluster
 from tests.rigs.copies import Disk
-from tests.rigs.durable import kept
+from tests.rigs.durable import kept, logged
 from tests.rigs.private import virtual
 
 DAY_S = 86_400
@@ -469,6 +469,35 @@ async def test_running_worker_holds_the_job_before_a_diskless_publisher_returns(
         await asyncio.sleep(40)
         assert ran == ["bad", "cut off", "later"]
         assert "only in this node's memory" not in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["memory", "memory store", "disk", "keepers"])
+@virtual
+async def test_first_job_that_sleeps_only_in_memory_logs_the_remedy(caplog, place):
+    queue = CHARGES if place == "keepers" else LOCAL
+    async with cluster(0) as net:
+        if place == "keepers":
+            await net.keepers(queue, count=2)
+        worker = net.node("billing")
+
+        @queue.worker(worker, retry_for=60)
+        async def run(job: str, message: Message) -> None:
+            if job == "flaky" and message.attempt < 3:
+                raise ConnectionError
+
+        await worker.start()
+        api = net.node("api", store={"memory store": MemoryStore(), "disk": Disk()}.get(place))
+        await api.start()
+        await queue.enqueue(api, "prompt", delay=0)
+        await asyncio.sleep(3)
+        assert logged(caplog, "queue.sleeps_in_memory") == []
+        for _ in range(2):
+            await queue.enqueue(api, "later", delay=1)
+            await queue.enqueue(api, "flaky")
+        await asyncio.sleep(5)
+        subjects = [each.split()[0] for each in logged(caplog, "queue.sleeps_in_memory")]
+        assert subjects == (["queue", "group"] if "memory" in place else [])
 
 
 @pytest.mark.parametrize("has_run", [False, True])

@@ -146,6 +146,7 @@ class Group(NodeSubscriber):
         self._held_up_origins: set[MemberKey] = set()
         self._has_joined = False
         self._is_closed = False
+        self._is_memory_use_logged = False
         self._drop_count = 0
         self._abandoned_count = 0
         self._retrying_count = 0
@@ -484,7 +485,20 @@ class Group(NodeSubscriber):
             return None
         self.retrier.report_retry(message, failure.error, (due_ms - now_ms) / 1000)
         self.replica.on_failed(entry, time.monotonic())
+        self._log_retry_in_memory(entry.stream, message.origin)
         return due_ms
+
+    def _log_retry_in_memory(self, stream: Process, publisher: NodeId) -> None:
+        offers = self._offers
+        if not self._is_memory_use_logged and offers and offers.is_only_in_memory(stream):
+            self._is_memory_use_logged = True
+            logger.warning(
+                "group %r has retry_for, but the jobs of %s wait only in memory, so a deploy of "
+                "that node and the workers loses them; use keepers, or set storage.enabled and "
+                "state_dir on that node",
+                *(self.name, publisher),
+                extra={"event": "queue.sleeps_in_memory"},
+            )
 
     def _release(self, entry: Entry, failure: Failure, due_ms: int) -> bool:
         """End a job's task before its next attempt. It may succeed elsewhere, so count it now."""

@@ -247,6 +247,15 @@ class Offers:
             return stream in self._on_disk
         return member.record.has_disk_outbox and self._keeps_group(member.record)
 
+    def is_only_in_memory(self, stream: Process) -> bool:
+        """Whether it is certain that neither a stream's publisher nor a keeper has it on disk."""
+        record = self._live_record(stream)
+        if self._keepers is not None or record is None or record.has_disk_outbox:
+            return False
+        # A keeper can confirm jobs although the group does not name it.
+        handler = COPIES_PREFIX + self._name
+        return not any(each.record.has_handler(handler) for each in self._driver.members)
+
     def is_listed_if_failed(self, stream: Process, origin: NodeId) -> bool:
         """Whether a stream's publisher or keepers list the jobs that fail."""
         state = self._replica.backlog.streams.get(stream)
