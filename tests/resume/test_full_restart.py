@@ -178,3 +178,25 @@ async def test_messages_of_a_new_publisher_whose_clock_is_behind_are_not_history
             assert await shop.run_script(3, "web") == ""
             await asyncio.sleep(5)
             assert_exact(shop)
+
+
+@virtual
+async def test_unfinished_jobs_that_a_late_store_has_still_come_from_their_publisher():
+    async with cluster(0) as net:
+        shop, store, disk = DefaultShop(net, durable=True), MemoryStore(), Disk()
+        await (keeper := shop.node("keeper", store=store)).start()
+        await shop.open(store=disk)
+        await shop.add(1)
+        await shop.publish(3)
+        await asyncio.sleep(3)
+        await shop.stop()
+        await shop.publish(3)
+        await stop(shop.web, keeper)
+
+        await shop.node("seed").start()
+        await shop.add(1)
+        await shop.node("keeper", store=store).start()
+        await asyncio.sleep(8)
+        await shop.open(store=disk)
+        await asyncio.sleep(5)
+        assert_exact(shop)
