@@ -224,6 +224,10 @@ class NoticeTable:
     def _is_retired(self, notice: Notice) -> bool:
         return any(_admits_member(notice, each) for each in self._retirers(notice))
 
+    def has_retirement(self, name: str) -> bool:
+        """Whether anyone has retired a group with this name."""
+        return any(each.shape is None for each in self._by_name.get(name, {}).values())
+
     def retired(self) -> dict[Candidate, Shape]:
         """Return the groups that their own identity has retired since a replica last signed."""
         return {
