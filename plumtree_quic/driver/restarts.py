@@ -37,6 +37,7 @@ class Restarts:
         broadcasts.refetcher.successor = self._successor
         broadcasts.custody.unread_s = self._unread_s
         broadcasts.baseline.stopped_ms = self._stopped_ms
+        broadcasts.baseline.is_declared = lambda bundle: bool(wire.declarations_of(bundle))
 
     def _run[T](self, step: Callable[[float, list[Effect]], T]) -> T:
         effects: list[Effect] = []

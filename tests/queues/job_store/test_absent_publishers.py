@@ -15,7 +15,6 @@ from tests.queues.job_store.test_history import (
     assert_handled_once,
     new_shop,
     open_kiosk,
-    start_relay,
     work_and_stop,
 )
 from tests.rigs.durable import logged, number_of, problems
@@ -69,7 +68,7 @@ async def test_count_omits_other_topics_and_known_results(tmp_path, caplog, topi
         await asyncio.sleep(1)
         for node in (web, kiosk, shop.net[0]):
             await stop(node)
-        await start_relay(shop)
+        await shop.node("relay").start()
         await shop.add(1)
         await open_kiosk(shop)
         await asyncio.sleep(SETTLED_S)

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import itertools
 
 import pytest
 
@@ -37,7 +36,7 @@ async def open_kiosk(shop):
 
 
 async def work_and_stop(shop, web, padding=0):
-    """Stop everything, with finished and pending jobs, and then call `start_relay`."""
+    """Stop everything, with finished and pending jobs. Then start only a member without a store."""
     kiosk = await open_kiosk(shop)
     await shop.add(1)
     await shop.publish(FINISHED, node=web, padding=padding)
@@ -47,20 +46,7 @@ async def work_and_stop(shop, web, padding=0):
     for node in (web, kiosk, shop.net[0]):
         await stop(node)
     await asyncio.sleep(2)
-    await start_relay(shop)
-
-
-async def start_relay(shop):
-    """Start a member without a store, which knows earlier processes of the next two replicas.
-
-    A replica whose name is new skips the messages of ended publishers before its group sees them.
-    """
     await shop.node("relay").start()
-    numbers = list(itertools.islice(shop.names, 2))
-    shop.names = itertools.chain(numbers, shop.names)
-    for number in numbers:
-        async with shop.node(f"billing#{number}") as node:
-            await node.ready()
 
 
 def assert_handled_once(shop):
