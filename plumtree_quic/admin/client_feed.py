@@ -9,19 +9,21 @@ import contextlib
 import math
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable
-from typing import Any
 
 from plumtree_quic.api.message import Gap
 from plumtree_quic.api.subscribe import MAX_SUBSCRIPTION_BYTES, MAX_SUBSCRIPTION_MESSAGES
+from plumtree_quic.client.protocol.decoding import message_fields
 from plumtree_quic.client.protocol.frames import FrameWriter, pack
 from plumtree_quic.client.protocol.subscription_queue import MESSAGE_OVERHEAD_BYTES
 from plumtree_quic.errors import ConfigError, LocalProtocolError, PlumtreeError
+from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.node import Message, Node
 from plumtree_quic.node.node import runtime_of
 from plumtree_quic.pubsub.subscription import (
     AnySubscription,
     GapReached,
+    buffer_of,
     buffered_messages,
     disable_yielding,
     put_back,
@@ -46,6 +48,9 @@ _DRAIN_OVERDRAFT_BYTES = MAX_SUBSCRIPTION_BYTES + MAX_SUBSCRIPTION_MESSAGES * ME
 _PROGRESS_OVERDRAFT_BYTES = 64 << 20
 _MAX_RESUME_ID_LENGTH = 64
 
+GAP = Gap(NodeId(""), 0, 0, 0)
+"""Stands for any gap that is put back. Unlike a gap marker, it suits every kind of subscription."""
+
 
 class _ClientNotReading(PlumtreeError):
     """A subscription has closed, and its client cannot be told because its socket is full."""
@@ -62,8 +67,11 @@ class Forwarder:
             only the socket limits the rate.
         reports_backlog: whether a backlog counts as lost when the client closes the subscription.
         is_resumable: whether the client has sent a `resume_id`.
+        transit_bytes: how much the socket can hold, if the client may call `pause`.
 
     Attributes:
+        pending_echoes: the sequence numbers of the client's own broadcasts that have not reached
+            this subscription.
         is_stopped: whether the remaining messages stay in the buffer for the node's next process.
     """
 
@@ -79,22 +87,24 @@ class Forwarder:
         credit: int | None,
         reports_backlog: bool,
         is_resumable: bool,
+        transit_bytes: int,
     ) -> None:
         disable_yielding(messages)  # `run` yields between batches
         self._node = node
         self._writer = writer
         self._call_number = number
-        self._subscription = messages
+        self.subscription = messages
         self._include_own = own
-        # Sequence numbers of the client's own broadcasts that have not reached this subscription.
-        self._pending_echoes = Intervals()
+        self.pending_echoes = Intervals()
         self.has_credit = credit is not None
         self._credit_bytes = (window or math.inf) if credit is None else credit
         self._is_owed_message = False
-        self._reports_backlog = reports_backlog
-        # The batches that the socket may not have accepted in full. Each has its position in the
-        # output, and its messages with the offsets at which their frames end.
-        self._batches: deque[tuple[int, list[tuple[int, Message]]]] = deque()
+        self.reports_backlog = reports_backlog
+        # The batches that the client may not have received in full. Each has its position in the
+        # output, and its items with the offsets at which their frames end.
+        self._batches: deque[tuple[int, list[tuple[int, Message | Gap]]]] = deque()
+        self.transit_bytes = transit_bytes
+        self._forgotten_position = 0
         self.is_resumable = is_resumable
         self.is_stopped = False
         self._credit_received = asyncio.Event()
@@ -104,11 +114,11 @@ class Forwarder:
 
     def on_published(self, topic: str, first_seq: int, last_seq: int) -> None:
         """Record the sequence numbers of the client's own broadcasts, to suppress their echoes."""
-        if not self._include_own and self._subscription.matches(topic):
-            self._pending_echoes.add(first_seq, last_seq)
-            if len(self._pending_echoes) > _MAX_ECHO_RANGES:
-                oldest_seq = self._pending_echoes.lowest
-                self._pending_echoes.remove(oldest_seq, self._pending_echoes.end_of(oldest_seq))
+        if not self._include_own and self.subscription.matches(topic):
+            self.pending_echoes.add(first_seq, last_seq)
+            if len(self.pending_echoes) > _MAX_ECHO_RANGES:
+                oldest_seq = self.pending_echoes.lowest
+                self.pending_echoes.remove(oldest_seq, self.pending_echoes.end_of(oldest_seq))
 
     def on_bytes_read(self, size: int) -> None:
         """Record that the client has read `size` bytes, which reopens the window."""
@@ -128,9 +138,9 @@ class Forwarder:
         """
         self._is_draining = True
         self._credit_received.set()
-        self._forget_sent()
-        has_backlog = self._may_send and self._subscription.pending
-        return bool(has_backlog or self._batches or self._ack_callbacks)
+        has_backlog = self._may_send and self.subscription.pending
+        has_unsent = self._batches and self._end_of(-1) > self._writer.sent_position
+        return bool(has_backlog or has_unsent or self._ack_callbacks)
 
     def stop(self) -> bool:
         """Stop sending, and return the messages that the socket has not accepted to the buffer.
@@ -138,16 +148,42 @@ class Forwarder:
         Returns whether there were any. The caller must then abort the connection.
         """
         self.is_stopped = True
-        sent_position = self._writer.sent_position
-        unsent = [
-            message
-            for start, written in self._batches
-            for end, message in written
-            if start + end > sent_position
-        ]
-        self._batches.clear()
-        put_back(self._subscription, unsent)
+        unsent = self._take_after(self._writer.sent_position)
+        put_back(self.subscription, unsent)
+        if self.transit_bytes:
+            # The next process must not fetch messages for which it has only a client's word.
+            returned = filter(_is_returned, buffered_messages(self.subscription))
+            self._abandon(sum(self.reports_backlog or each.redelivered for each in returned))
+            buffer_of(self.subscription).discard(_is_returned)
         return bool(unsent)
+
+    def pause(self, received_bytes: int) -> None:
+        """Stop sending for good, and take back what follows the client's last received byte."""
+        self._credit_bytes = -math.inf
+        self._is_owed_message = False
+        items = self._take_after(received_bytes)
+        if self.is_stopped:
+            self._abandon(self.reports_backlog * sum(isinstance(each, Message) for each in items))
+            return
+        if received_bytes < self._forgotten_position:  # the socket held more than it should
+            self._forgotten_position = 0
+            self._abandon(1)
+            items.insert(0, GAP)
+        put_back(self.subscription, items)
+
+    def _take_after(self, position: int) -> list[Message | Gap]:
+        """Remove and return the written items whose frames end after a position in the output."""
+        items: list[Message | Gap] = []
+        while self._batches and self._end_of(-1) > position:
+            _, written = self._batches[-1]
+            items.append(written.pop()[1])
+            if not written:
+                self._batches.pop()
+        return items[::-1]
+
+    def _end_of(self, batch_index: int) -> int:
+        start, written = self._batches[batch_index]
+        return start + written[-1][0]
 
     async def acknowledge(self, ack_ids: list[object]) -> None:
         """Acknowledge messages and wait until the acks are durable.
@@ -193,7 +229,7 @@ class Forwarder:
                 async with asyncio.timeout(_CLOSE_CHECK_INTERVAL_S):
                     await self._writer.wait_writable()
             except TimeoutError:
-                if not self._subscription.is_open:
+                if not self.subscription.is_open:
                     raise _ClientNotReading("subscription closed: the client stopped reading")
 
     @property
@@ -209,23 +245,22 @@ class Forwarder:
 
         Only the first read can suspend, so a message is always either buffered or written.
         """
-        subscription = self._subscription
+        subscription = self.subscription
         size = 0
         frames: list[bytes] = []
-        written: list[tuple[int, Message]] = []
+        written: list[tuple[int, Message | Gap]] = []
         for _ in range(_BATCH_MESSAGES):
             try:
                 item = await anext(subscription)
             except GapReached:
-                item = None
-            if not self._may_send:  # the node has started to shut down while we waited
-                put_back(subscription, [item] if isinstance(item, Message) else [])
+                item = GAP
+            if not self._may_send:  # the node or the client has started to stop while we waited
+                put_back(subscription, [item])
                 return
             if frame := self._encode(item):
                 frames.append(frame)
                 size += len(frame)
-                if isinstance(item, Message):
-                    written.append((size, item))
+                written.append((size, item))
             if size >= _BATCH_BYTES or not (subscription.pending and self._may_send):
                 break
         if frames:
@@ -234,43 +269,38 @@ class Forwarder:
             self._writer.write(b"".join(frames))
 
     def _forget_sent(self) -> None:
-        while self._batches:
-            start, written = self._batches[0]
-            if written and start + written[-1][0] > self._writer.sent_position:
-                return
+        received_position = self._writer.sent_position - self.transit_bytes
+        while self._batches and (end := self._end_of(0)) <= received_position:
+            if self._writer.is_closed:
+                return  # what it has discarded counts as sent
+            self._forgotten_position = end
             self._batches.popleft()
+
+    def count_backlog(self, before: float = math.inf) -> int:
+        """Return how many buffered messages that arrived `before` then a close would lose."""
+        backlog = buffered_messages(self.subscription) if self.reports_backlog else ()
+        return sum(each.received_at < before and not self._is_echo(each) for each in backlog)
 
     def close(self) -> None:
         """Close the node's subscription, and count a subscriber's backlog as lost."""
-        self._subscription.close()
-        if self._reports_backlog and not self.is_stopped:
-            self._reports_backlog = False
-            backlog = buffered_messages(self._subscription)
-            losses = {"messages_abandoned": sum(not self._is_echo(each) for each in backlog)}
-            runtime_of(self._node).subscribers.failures.add_losses(losses)
+        self.subscription.close()
+        if not self.is_stopped:
+            self._abandon(self.count_backlog())
+            self.reports_backlog = False
 
-    def _encode(self, item: Message | Gap | None) -> bytes:
-        """Encode an item, or None for a gap. Returns b"" for a suppressed echo."""
+    def _abandon(self, count: int) -> None:
+        runtime_of(self._node).subscribers.failures.messages_abandoned += count
+
+    def _encode(self, item: Message | Gap) -> bytes:
+        """Encode an item. Returns b"" for a suppressed echo."""
         if not isinstance(item, Message):
             return pack({"number": self._call_number, "gap": True})
-        if self._pending_echoes and self._is_echo(item):
-            self._pending_echoes.remove(item.seq, item.seq)
+        if self.pending_echoes and self._is_echo(item):
+            self.pending_echoes.remove(item.seq, item.seq)
             if item._acknowledge is not None:
                 item.ack()  # otherwise the durable subscription would redeliver it
             return b""
-        fields: dict[str, Any] = {
-            "origin": item.origin,
-            "epoch": item.epoch,
-            "seq": item.seq,
-            "topic": item.topic,
-            "hops": item.hops,
-        }
-        if item._headers:
-            fields["headers"] = dict(item.headers)
-        if item.trace is not None:
-            fields["trace"] = item.trace
-        if item.redelivered:
-            fields["redelivered"] = True
+        fields = message_fields(item)
         if item._acknowledge is not None:
             self._last_ack_id = fields["place"] = self._last_ack_id + 1  # "place" is the ack ID
             self._ack_callbacks[self._last_ack_id] = item._acknowledge
@@ -282,11 +312,16 @@ class Forwarder:
 
     def _is_echo(self, message: Message) -> bool:
         seq = message.seq
-        if message.origin != self._node.id or not self._pending_echoes.covers(seq, seq):
+        if message.origin != self._node.id or not self.pending_echoes.covers(seq, seq):
             return False
         driver = runtime_of(self._node).state.started_driver
         # Sequence numbers restart in each epoch, so the epoch must match too.
         return driver is not None and driver.epoch == message.epoch
+
+
+def _is_returned(item: object) -> bool:
+    """Whether a message was rebuilt from a client's `return`, rather than from a signed bundle."""
+    return isinstance(item, Message) and item._audience is None
 
 
 def parse_window(window: object) -> int | None:

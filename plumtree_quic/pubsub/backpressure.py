@@ -10,6 +10,7 @@ import contextlib
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
+from math import inf
 from typing import Any
 
 import attrs
@@ -105,6 +106,14 @@ class SubscriberBackpressure:
         """Let a new subscription slow down its publishers."""
         label = f"the subscription to {describe_topics(subscription.topic)}"
         subscription._buffer.watcher = _Reader(self, label, subscription._tree, subscription.own)
+
+    def unwatch(self, subscription: AnySubscription) -> None:
+        """Stop waiting for a subscription that has no reader for now."""
+        reader = subscription._buffer.watcher
+        subscription._buffer.watcher = None
+        if isinstance(reader, _Reader) and (backlog := self.backlogs.pop(reader, None)):
+            backlog.update(time.monotonic())
+            backlog.read_at = -inf  # releases the broadcasts in `wait_for_room`
 
     def on_backlog(
         self, reader: _Reader, buffer: MessageBuffer[Any], items: Sequence[object]

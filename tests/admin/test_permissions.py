@@ -278,7 +278,7 @@ async def test_guest_connection_limit_does_not_affect_the_owner(serve, state_dir
 
 
 async def test_every_client_operation_has_a_required_permission(pki, state_dir):
-    session = client_sessions._ClientSession(nodes.node(pki), *(Mock() for _ in range(8)))
+    session = client_sessions._ClientSession(nodes.node(pki), *(Mock() for _ in range(9)))
     assert session._op_handlers.keys() <= permissions._REQUIRED_PERMISSION.keys()
 
 

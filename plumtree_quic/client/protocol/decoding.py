@@ -1,4 +1,4 @@
-"""Builds `Message` objects from the frames that a client receives."""
+"""Converts between `Message` objects and the frames of a client's socket."""
 
 import time
 from collections.abc import Awaitable, Callable
@@ -12,6 +12,24 @@ from plumtree_quic.ids import NodeId
 
 class _DraftMessage(Draft, Message):
     __slots__ = ()  # a mutable `Message`, which is faster to fill in than a frozen one
+
+
+def message_fields(message: Message) -> dict[str, Any]:
+    """Return the header fields that describe a message."""
+    fields: dict[str, Any] = {
+        "origin": message.origin,
+        "epoch": message.epoch,
+        "seq": message.seq,
+        "topic": message.topic,
+        "hops": message.hops,
+    }
+    if message._headers:
+        fields["headers"] = dict(message.headers)
+    if message.trace is not None:
+        fields["trace"] = message.trace
+    if message.redelivered:
+        fields["redelivered"] = True
+    return fields
 
 
 def decode_message(

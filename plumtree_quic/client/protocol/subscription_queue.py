@@ -46,6 +46,8 @@ class SubscriptionQueue:
         has_started: whether a node has ever accepted the subscription.
         is_open: whether more messages may arrive.
         reports_backlog: whether the node counts its backlog as lost when the subscription closes.
+        function: names the subscriber, if the client's next process may inherit its subscription.
+        is_new: whether no node has accepted this subscription, or an earlier one of its subscriber.
         dead_letter: a topic for which the node checks the permission to publish.
         on_dead_letter_error: called with the reason if that check fails.
         on_loss: called with a reason and a count when the buffer overflows.
@@ -64,6 +66,8 @@ class SubscriptionQueue:
         self.unsubscribe: Callable[[], None] = _do_nothing
         self.grant_credit: Callable[[int], None] = _do_nothing
         self.reports_backlog = False
+        self.function = ""
+        self.is_new = True
         self.dead_letter: str | None = None
         self.on_dead_letter_error: Callable[[str], None] = _do_nothing
         self.on_loss: Callable[[str, int], None] = _do_nothing
@@ -109,6 +113,8 @@ class SubscriptionQueue:
             fields["subscriber"] = self.reports_backlog
         fields["slows_publishers"] = options.slows_publishers
         fields["resume_id"] = self._resume_id
+        if self.function:
+            fields |= {"function": self.function, "inherit": self.is_new}
         if self._last_node is not None:
             fields["last_node"], fields["last_epoch"] = self._last_node
         if self.dead_letter is not None:
@@ -128,6 +134,8 @@ class SubscriptionQueue:
     def on_accepted(self, node_id: str, answer: dict[str, Any]) -> None:
         """Apply a node's answer to the `subscribe` call."""
         self._last_node = node_id, answer.get("epoch")
+        self._resume_id = answer.get("resume_id", self._resume_id)
+        self.is_new = False
         self._may_grant = self._options.reads_from_store or "credit" in answer
         # Credit limits the buffer, and the node's own buffer decides when the reader is too slow.
         self.buffer.when_full = "wait" if self._may_grant else self._options.when_full

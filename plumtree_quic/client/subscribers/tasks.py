@@ -69,13 +69,23 @@ class SubscriberTask(SubscriberRunner):
         return self.describe_stuck(time.monotonic(), has_backlog=self._count_queued() > 0)
 
     def _on_close(self) -> None:
-        # The call that closes the client is not canceled.
-        started = 0 if self.is_caller else sum(map(self.has_message, [None, *self.pool.tasks]))
-        io = self._connection.io
-        self.retrier.abandon(self._subscriber.count_abandoned(started, self._count_queued(), io))
+        started = {each.id: each for each in self.unfinished()}
+        if self.is_caller:  # the calls of a subscriber that closes the client are not canceled
+            self.retrier.keeps_unfinished = False
+            running = {each.id for _, _, each in self.attempts.copy().values() if each}
+            started = {key: each for key, each in started.items() if key not in running}
+        self._subscriber.hand_over(
+            self._connection,
+            self._queue,
+            self._failures,
+            started=started.values(),
+            taken=[message for message, _ in self.queue],
+            following=[None, *self.batch] if self.gap_pending.is_set() else self.batch.copy(),
+        )
 
     def stop(self) -> None:
         """Stop calling the subscriber. `task` ends once the calls in progress have returned."""
+        self.retrier.keeps_unfinished = self._connection.can_park(self._queue)
         super().stop()
         if not self._is_dispatching:
             self.task.cancel()
@@ -115,7 +125,7 @@ class SubscriberTask(SubscriberRunner):
                     continue
                 except PlumtreeError as error:
                     self._subscriber.log_subscription_error(error)
-                    self._queue = self._subscriber.new_queue()
+                    self._queue = self._subscriber.new_queue(self._queue)
                 except Exception:
                     text = "subscriber %s failed; restarting it"
                     logger.exception(text, self.label, extra={"event": "client.error"})
@@ -127,7 +137,8 @@ class SubscriberTask(SubscriberRunner):
             finally:
                 for task in self.pool.tasks:
                     task.cancel()
-                self._connection.close_subscription(self._queue)
+                if not self.retrier.keeps_unfinished:  # otherwise `_on_close` needs it
+                    self._connection.close_subscription(self._queue)
                 if self.thread is not None:
                     self.thread.shutdown()
 

@@ -50,8 +50,8 @@ class SubscriberThread:
         self._keyed: KeyedQueue[Message | None] = KeyedQueue()
         self._keys_in_use: dict[Worker, Hashable] = {}
         self._idle: dict[Worker, _thread.LockType] = {}
-        # These two are written without the lock of `ThreadIO`, each entry by its own worker.
-        self._unfinished: set[Worker] = set()
+        # These two are changed without the lock of `ThreadIO`, each entry by its own worker.
+        self._unfinished: dict[Worker, Message] = {}
         self._calls: dict[Worker, tuple[float, MessageId | None]] = {}
         self._is_reading = False
         self._has_gap = False
@@ -104,9 +104,15 @@ class SubscriberThread:
         return describe_stuck_calls(calls, time.monotonic(), has_backlog=self._count_queued() > 0)
 
     def _on_close(self) -> None:
-        started = len(self._unfinished - {workers.current_worker.get()})
-        io = self._connection.io
-        self._retrier.abandon(self._subscriber.count_abandoned(started, self._count_queued(), io))
+        caller = workers.current_worker.get()  # its call is not cut off
+        self._subscriber.hand_over(
+            self._connection,
+            self._queue,
+            self._failures,
+            started=[each for worker, each in self._unfinished.copy().items() if worker != caller],
+            taken=filter(None, self._keyed),
+            following=[_GAP] if self._has_gap else [],
+        )
 
     def _stop(self) -> None:
         for worker in self._contexts:
@@ -150,11 +156,13 @@ class SubscriberThread:
             del failure  # see concurrency/user_code.py
 
     async def _process(self, worker: Worker, message: Message) -> None:
-        self._unfinished.add(worker)
+        self._unfinished[worker] = message
+        is_left = False
         try:
-            await self._retrier.process(message)
+            is_left = not await self._retrier.process(message)
         finally:
-            self._unfinished.discard(worker)
+            if not is_left:
+                del self._unfinished[worker]
 
     async def _next(
         self, worker: Worker
@@ -187,7 +195,7 @@ class SubscriberThread:
             connection.add_subscription(self._queue)
             messages = await connection.next_messages(self._queue, 1, math.inf)
         except PlumtreeError:
-            self._queue = self._subscriber.new_queue()
+            self._queue = self._subscriber.new_queue(self._queue)
             self._retry_at = time.monotonic() + workers.RETRY_DELAY_S
             raise
         finally:
@@ -235,6 +243,7 @@ class SubscriberThread:
             with contextlib.suppress(Interrupted):
                 return io.run(sleep(), worker.is_interrupted)
             await _suspend()
+        self._retrier.keeps_unfinished = self._connection.can_park(self._queue)
         return Pause.STOPPED
 
     async def publish(self, message: Message, topic: str, headers: dict[str, str]) -> None:

@@ -10,11 +10,17 @@ import logging
 import math
 import os
 import random
+from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from plumtree_quic.client.protocol.frames import SOCKET_NAME, client_socket_path, sockets_in
+from plumtree_quic.client.protocol.frames import (
+    SOCKET_NAME,
+    ClientFrame,
+    client_socket_path,
+    sockets_in,
+)
 from plumtree_quic.client.protocol.reports import REPORT_INTERVAL_S, Reporter
 from plumtree_quic.client.protocol.session import (
     CallNotStarted,
@@ -101,17 +107,26 @@ class Connection:
         self._permission_denied: tuple[float, Path] | None = None
 
     async def close(self) -> None:
-        """Report the last losses, wait for that and for acknowledgments, then `abort`."""
-        deadline = self.io.now() + _CLOSE_TIMEOUT_S
+        """Call `finish`, then `abort`."""
         try:
-            self._acks.flush()
-            self.reporter.send(self._session, is_last=True)
-            calls = [call for session in self.io.sockets for call in session.calls.values()]
-            for call in calls:
-                while call.op in _OPS_TO_FINISH and not call.is_done and self.io.now() < deadline:
-                    await self.io.wait(call.waiters, deadline)
+            await self.finish()
         finally:
             self.abort()
+
+    async def finish(self) -> None:
+        """Call `end_subscribers`, and wait for the node's answers to that and to the last acks."""
+        deadline = self.io.now() + _CLOSE_TIMEOUT_S
+        self.end_subscribers()
+        calls = [call for session in self.io.sockets for call in session.calls.values()]
+        for call in calls:
+            while call.op in _OPS_TO_FINISH and not call.is_done and self.io.now() < deadline:
+                await self.io.wait(call.waiters, deadline)
+
+    def end_subscribers(self) -> None:
+        """Hand over or report what the subscribers have not finished, and report their losses."""
+        self._acks.flush()
+        self.reporter.send(self._session, is_last=True)
+        self.reporter.sources.clear()
 
     def abort(self) -> None:
         """Close all subscriptions and disconnect."""
@@ -439,6 +454,28 @@ class Connection:
         self._acks.flush()  # the node accepts them only while the subscription is open
         self._queues.pop(queue, None)
         queue.close(error)
+
+    def can_park(self, queue: "SubscriptionQueue") -> bool:
+        """Whether a node would keep a subscription for the client's next process."""
+        call = self._queues.get(queue)
+        is_active = call is not None and call.error is None and queue.is_open
+        return bool(call and is_active and call.session.has_succession and queue.function)
+
+    def park(
+        self,
+        queue: "SubscriptionQueue",
+        returned: Iterable[ClientFrame],
+        on_failure: Callable[[], object] | None,
+    ) -> None:
+        """See `Session.park`. `finish` waits for the node only if there is an `on_failure`."""
+        call = self._queues[queue]
+        assert call is not None
+        call.session.park(call, returned)
+        self.close_subscription(queue)
+        if on_failure is not None:
+            # The node answers once it has read the frames above, unless it can no longer report.
+            barrier = call.session.start({"op": "report"})
+            barrier.on_change = lambda _: barrier.error and on_failure()
 
     def close_subscription_soon(self, queue: "SubscriptionQueue") -> None:
         """Close a subscription from any thread, or from a finalizer."""

@@ -37,6 +37,8 @@ RETRY_DELAY_S = 1.0
 
 after_fork_hooks: set[Callable[[], object]] = set()
 """Callbacks that start each client's subscribers in a forked child."""
+exit_hooks: set[Callable[[], object]] = set()
+"""Callbacks that hand over the backlogs of each client's subscribers when the process exits."""
 unstarted_workers: set["Worker"] = set()
 """Workers whose thread failed to start. Every client call retries them."""
 
@@ -199,12 +201,14 @@ def _pause() -> None:
 
 
 def _stop_at_exit() -> None:
-    """Stop the workers for good, so that they give up the messages that wait for a retry."""
+    """Stop the workers for good, and hand over the messages that they have not finished."""
     stopping = tuple(_workers)
     _pause_requesters.add(_thread.get_ident())
     for worker in stopping:
         worker.stop()
     join(stopping)
+    for callback in tuple(exit_hooks):
+        callback()
 
 
 def _call_after_fork(function: Callable[[], object]) -> None:
