@@ -16,7 +16,7 @@ from plumtree_quic.client.protocol.decoding import message_fields
 from plumtree_quic.client.protocol.frames import FrameWriter, pack
 from plumtree_quic.client.protocol.subscription_queue import MESSAGE_OVERHEAD_BYTES
 from plumtree_quic.errors import ConfigError, LocalProtocolError, PlumtreeError
-from plumtree_quic.ids import NodeId
+from plumtree_quic.ids import MessageId, NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.node import Message, Node
 from plumtree_quic.node.node import runtime_of
@@ -99,7 +99,8 @@ class Forwarder:
         self.has_credit = credit is not None
         self._credit_bytes = (window or math.inf) if credit is None else credit
         self._is_owed_message = False
-        self.reports_backlog = reports_backlog
+        self._reports_backlog = reports_backlog
+        self._is_closed = False
         # The batches that the client may not have received in full. Each has its position in the
         # output, and its items with the offsets at which their frames end.
         self._batches: deque[tuple[int, list[tuple[int, Message | Gap]]]] = deque()
@@ -153,7 +154,7 @@ class Forwarder:
         if self.transit_bytes:
             # The next process must not fetch messages for which it has only a client's word.
             returned = filter(_is_returned, buffered_messages(self.subscription))
-            self._abandon(sum(self.reports_backlog or each.redelivered for each in returned))
+            self._abandon(sum(map(self.is_needed, returned)))
             buffer_of(self.subscription).discard(_is_returned)
         return bool(unsent)
 
@@ -163,7 +164,7 @@ class Forwarder:
         self._is_owed_message = False
         items = self._take_after(received_bytes)
         if self.is_stopped:
-            self._abandon(self.reports_backlog * sum(isinstance(each, Message) for each in items))
+            self._abandon(sum(map(self.is_needed, items)))
             return
         if received_bytes < self._forgotten_position:  # the socket held more than it should
             self._forgotten_position = 0
@@ -276,17 +277,28 @@ class Forwarder:
             self._forgotten_position = end
             self._batches.popleft()
 
+    def sent_ids(self, *, since: float) -> set[MessageId]:
+        """Return those of the most recently sent messages that reached the node `since` then."""
+        items = (item for _, written in self._batches for _, item in written)
+        messages = (item for item in items if isinstance(item, Message) and not _is_returned(item))
+        return {each.id for each in messages if each.received_at >= since}
+
+    def is_needed(self, item: Message | Gap) -> bool:
+        """Whether dropping an item is a loss. `on_gap` makes up for one that never started."""
+        return isinstance(item, Message) and (self._reports_backlog or item.redelivered)
+
     def count_backlog(self, before: float = math.inf) -> int:
         """Return how many buffered messages that arrived `before` then a close would lose."""
-        backlog = buffered_messages(self.subscription) if self.reports_backlog else ()
+        backlog = filter(self.is_needed, buffered_messages(self.subscription))
         return sum(each.received_at < before and not self._is_echo(each) for each in backlog)
 
     def close(self) -> None:
         """Close the node's subscription, and count a subscriber's backlog as lost."""
         self.subscription.close()
-        if not self.is_stopped:
+        is_subscriber = self._reports_backlog or self.transit_bytes
+        if is_subscriber and not (self.is_stopped or self._is_closed):
             self._abandon(self.count_backlog())
-            self.reports_backlog = False
+        self._is_closed = True
 
     def _abandon(self, count: int) -> None:
         runtime_of(self._node).subscribers.failures.messages_abandoned += count

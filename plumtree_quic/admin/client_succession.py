@@ -24,7 +24,7 @@ from plumtree_quic.api.buffer import MessageBuffer, size_of
 from plumtree_quic.api.message import Gap, Message
 from plumtree_quic.api.subscribe import SubscribeOptions, WhenFull
 from plumtree_quic.client.protocol.decoding import decode_message
-from plumtree_quic.config.arguments import check_count, check_flag, check_topic
+from plumtree_quic.config.arguments import check_count, check_topic
 from plumtree_quic.config.patterns import Topic
 from plumtree_quic.ids import MessageId, NodeId
 from plumtree_quic.node.node import Node, runtime_of
@@ -69,7 +69,7 @@ class Tenure:
     Attributes:
         opened_at: -inf if it has inherited or only reconnected, and so replaces no running process.
         cutoffs: how many processes have left each message unfinished.
-        returned, returned_bytes, started_count: what the client has sent back so far.
+        returned, returned_bytes: what the client has sent back so far.
         backlog_count: the messages that are lost if no successor comes.
     """
 
@@ -80,7 +80,6 @@ class Tenure:
     cutoffs: Counter[MessageId] = attrs.field(factory=Counter)
     returned: list[Message | Gap] = attrs.field(factory=list)
     returned_bytes: int = 0
-    started_count: int = 0
     backlog_count: int = 0
     when_full: WhenFull = "disconnect"
     timer: asyncio.TimerHandle | None = None
@@ -164,28 +163,24 @@ class Succession:
         self, forwarder: Forwarder | None, fields: dict[str, Any], payload: bytes
     ) -> None:
         """Serve the `return` op. Raises ValueError if it is malformed."""
-        item = GAP if fields.get("gap") else _parse_message(fields.get("message"), payload)
-        is_started = isinstance(item, Message) and bool(fields.get("started"))
+        item = GAP if fields.get("gap") else _parse_message(fields, payload)
+        failures = self._runtime.subscribers.failures
         if forwarder is None or (tenure := self._open.get(forwarder)) is None:
-            self._runtime.subscribers.failures.messages_abandoned += item is not GAP
+            failures.messages_abandoned += item is not GAP
             return
-        if is_started and isinstance(item, Message):
-            item = attrs.evolve(item, redelivered=True)
         buffer = buffer_of(forwarder.subscription)
         count = buffer.pending + len(tenure.returned)
         size = buffer.size + tenure.returned_bytes + len(payload)
         if count >= 2 * buffer.max_items or size > 2 * buffer.max_bytes:
-            is_lost = is_started or (item is not GAP and forwarder.reports_backlog)
-            self._runtime.subscribers.failures.messages_abandoned += is_lost
+            failures.messages_abandoned += forwarder.is_needed(item)
             if tenure.returned[-1:] != [GAP]:
                 tenure.returned.append(GAP)
             return
-        if is_started and isinstance(item, Message):
+        if isinstance(item, Message) and fields.get("started"):
             tenure.cutoffs[item.id] += 1
             if tenure.cutoffs[item.id] >= MAX_CUTOFFS:
                 self._abandon(tenure, 1, f"{MAX_CUTOFFS} processes left {item.id} unfinished")
                 return
-            tenure.started_count += 1
         tenure.returned.append(item)
         tenure.returned_bytes += size_of(item)
 
@@ -201,8 +196,8 @@ class Succession:
         replaced_at = max(others, default=-inf)
         is_replaced = time.monotonic() - replaced_at < SUCCESSION_S
         # A replacement has received the later messages itself.
-        held_count = forwarder.count_backlog(before=replaced_at if is_replaced else inf)
-        tenure.backlog_count = _count_returned(tenure) + held_count
+        before = replaced_at if is_replaced else inf
+        tenure.backlog_count = _count_returned(tenure, before) + forwarder.count_backlog(before)
         put_back(subscription, tenure.returned)
         tenure.returned = []
         if is_replaced:
@@ -271,19 +266,20 @@ def _behavior(options: SubscribeOptions) -> object:
     return options.is_ordered, options.is_unordered, options.on_gap
 
 
-def _count_returned(tenure: Tenure) -> int:
-    """With `on_gap`, only the started messages count: the next process reloads its state."""
-    if not tenure.forwarder.reports_backlog:
-        return tenure.started_count
-    return sum(item is not GAP for item in tenure.returned)
+def _count_returned(tenure: Tenure, before: float = inf) -> int:
+    """Like `Forwarder.count_backlog`, for the messages that the client has sent back."""
+    later_ids = tenure.forwarder.sent_ids(since=before)
+    messages = (each for each in tenure.returned if isinstance(each, Message))
+    return sum(tenure.forwarder.is_needed(each) and each.id not in later_ids for each in messages)
 
 
-def _parse_message(fields: Any, payload: bytes) -> Message:
+def _parse_message(frame_fields: dict[str, Any], payload: bytes) -> Message:
     """Rebuild a returned message. Only its user sees it again, so only its size matters."""
     try:
+        fields = frame_fields["message"]
         NodeId.parse(fields["origin"])
         check_topic(fields["topic"])
-        check_flag("redelivered", fields.get("redelivered", False))
+        fields["redelivered"] = bool(fields.get("redelivered") or frame_fields.get("started"))
         for name in ("epoch", "seq", "hops"):
             if check_count(name, fields[name], 0, "or more").bit_length() > 64:
                 raise ValueError(f"a returned message's {name} is too large")

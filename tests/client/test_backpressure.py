@@ -8,14 +8,14 @@ import threading
 import pytest
 
 from plumtree_quic import AsyncClient, Client, LocalProtocolError
-from plumtree_quic.admin import client_sessions, permissions
+from plumtree_quic.admin import client_sessions, client_succession, permissions
 from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.admin.peercred import PeerUser
 from plumtree_quic.api.subscribe import MAX_SUBSCRIPTION_BYTES, MAX_SUBSCRIPTION_MESSAGES
 from plumtree_quic.client.protocol import subscription_queue
 from plumtree_quic.client.protocol.frames import FrameReader, client_socket_path, pack
 from plumtree_quic.node.node import runtime_of
-from plumtree_quic.pubsub.delivery import Delivery
+from plumtree_quic.resume.starting import Resumption
 from tests.rigs import inside, nodes
 from tests.rigs.clients import read
 from tests.rigs.waiting import WAIT_S, until
@@ -32,16 +32,21 @@ def little_credit(monkeypatch):
 
 
 @pytest.fixture
+def no_successor(monkeypatch):
+    monkeypatch.setattr(client_succession, "SUCCESSION_S", 0)
+
+
+@pytest.fixture
 def opened(monkeypatch):
     """The options of each subscription that a node opens."""
     options = []
-    subscribe = Delivery.subscribe
+    subscribe = Resumption.subscribe
 
-    def record(delivery, each, **more):
+    def record(resumption, each, **more):
         options.append(each)
-        return subscribe(delivery, each, **more)
+        return subscribe(resumption, each, **more)
 
-    monkeypatch.setattr(Delivery, "subscribe", record)
+    monkeypatch.setattr(Resumption, "subscribe", record)
     return options
 
 
@@ -116,6 +121,7 @@ async def test_overflow_in_the_node_ends_only_that_subscription(node, tmp_path, 
         await receipt.covered()  # only the same connection can ask this
 
 
+@pytest.mark.usefixtures("no_successor")
 async def test_closing_client_counts_the_backlog_in_the_node_too(node, tmp_path, little_credit):
     async with AsyncClient(tmp_path) as client:
 
@@ -129,6 +135,7 @@ async def test_closing_client_counts_the_backlog_in_the_node_too(node, tmp_path,
         await until(lambda: node.stats()["messages_abandoned"] >= len(PAYLOADS) - IN_CLIENT)
 
 
+@pytest.mark.usefixtures("no_successor")
 async def test_own_broadcasts_are_no_abandoned_backlog(node, tmp_path, little_credit):
     async with AsyncClient(tmp_path) as client:
 

@@ -71,8 +71,7 @@ async def test_hung_subscriber_does_not_block_process_exit(node, tmp_path):
         async with asyncio.timeout(WAIT_S):
             output, errors = await process.communicate()
             assert (output, process.returncode) == (b"", 0)
-            (warning,) = errors.splitlines()
-            assert warning.endswith(b"hang had finished (messages lost: 1)")
+            assert errors == b""  # its message waits in the node for a successor
     finally:
         if process.returncode is None:
             process.kill()
