@@ -9,6 +9,7 @@ import contextlib
 import math
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable
+from typing import TypeGuard
 
 from plumtree_quic.api.message import Gap
 from plumtree_quic.api.subscribe import MAX_SUBSCRIPTION_BYTES, MAX_SUBSCRIPTION_MESSAGES
@@ -283,7 +284,7 @@ class Forwarder:
         messages = (item for item in items if isinstance(item, Message) and not _is_returned(item))
         return {each.id for each in messages if each.received_at >= since}
 
-    def is_needed(self, item: Message | Gap) -> bool:
+    def is_needed(self, item: Message | Gap) -> TypeGuard[Message]:
         """Whether dropping an item is a loss. `on_gap` makes up for one that never started."""
         return isinstance(item, Message) and (self._reports_backlog or item.redelivered)
 

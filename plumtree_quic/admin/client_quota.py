@@ -2,11 +2,13 @@
 
 `MemoryBudget` limits the total size of large calls (requests above `LARGE_FRAME_BYTES`) in
 progress, on both sockets. `ReplyBacklog` limits the total size of a client's unread replies,
-and `WaitingRoom` that of its broadcasts that wait for a topic's consumers.
+and `WaitingRoom` that of its broadcasts that wait for a topic's consumers. `ReturnQuota` limits
+the messages that other users' clients leave to their successors.
 """
 
 import asyncio
-from collections import deque
+import weakref
+from collections import Counter, deque
 
 from plumtree_quic.errors import LocalProtocolError
 
@@ -20,6 +22,11 @@ _MIN_UPLOAD_BYTES_PER_S = 10_000_000
 OWN_WAITING_BYTES = 4 << 20
 # Roughly the memory of a waiting call's task, coroutines and timer.
 WAITING_OVERHEAD_BYTES = 8 << 10
+# The limits on returned messages for each other user, and for all of them together.
+MAX_RETURNED_BYTES_PER_GUEST = 64 << 20
+MAX_RETURNED_BYTES = 256 << 20
+# Roughly the memory of a returned message and its finalizer, beyond the size of its frame.
+_RETURNED_OVERHEAD_BYTES = 512
 
 
 def upload_timeout(size: int) -> float:
@@ -106,6 +113,27 @@ class WaitingRoom:
 
 def _borrowed(waiting_bytes: int) -> int:
     return max(0, waiting_bytes - OWN_WAITING_BYTES)
+
+
+class ReturnQuota:
+    """Counts the messages that other users have returned, for as long as anything references them.
+
+    Unlike delivered messages, these are not shared between subscriptions, and cost no broadcast.
+    """
+
+    def __init__(self) -> None:
+        self._bytes: Counter[int] = Counter()
+
+    def charge(self, uid: int, message: object, frame_size: int) -> bool:
+        """Count a message if it fits, and return whether it did."""
+        size = frame_size + _RETURNED_OVERHEAD_BYTES
+        if self._bytes[uid] + size > MAX_RETURNED_BYTES_PER_GUEST:
+            return False
+        if self._bytes.total() + size > MAX_RETURNED_BYTES:
+            return False
+        self._bytes[uid] += size
+        weakref.finalize(message, self._bytes.subtract, {uid: size}).atexit = False
+        return True
 
 
 class ReplyBacklog:

@@ -18,15 +18,15 @@ from typing import Any
 
 import attrs
 
-from plumtree_quic import structs, wire
+from plumtree_quic import structs
 from plumtree_quic.admin.client_feed import GAP, Forwarder
+from plumtree_quic.admin.client_quota import ReturnQuota
 from plumtree_quic.api.buffer import MessageBuffer, size_of
 from plumtree_quic.api.message import Gap, Message
 from plumtree_quic.api.subscribe import SubscribeOptions, WhenFull
 from plumtree_quic.client.protocol.decoding import decode_message
-from plumtree_quic.config.arguments import check_count, check_topic
 from plumtree_quic.config.patterns import Topic
-from plumtree_quic.ids import MessageId, NodeId
+from plumtree_quic.ids import MAX_IDENTITY_BYTES, MessageId
 from plumtree_quic.node.node import Node, runtime_of
 from plumtree_quic.pubsub.delivery import Delivery
 from plumtree_quic.pubsub.subscription import (
@@ -46,6 +46,8 @@ MAX_CUTOFFS = 3
 # The limit on parked subscriptions for the node's own user, and for all other users together.
 MAX_PARKED = 256
 MAX_PARKED_PER_GUEST = 64
+# The longest node ID, with an instance name. Topics and trace contexts are shorter.
+_MAX_TEXT_LENGTH = MAX_IDENTITY_BYTES + 64
 
 
 @structs.frozen
@@ -101,6 +103,7 @@ class Succession:
         self._runtime = runtime_of(node)
         self._open: dict[Forwarder, Tenure] = {}
         self._parked: list[Tenure] = []
+        self._quota = ReturnQuota()
 
     @property
     def _delivery(self) -> Delivery:
@@ -160,7 +163,7 @@ class Succession:
     # --- closing ----------------------------------------------------------------------------------
 
     def take_back(
-        self, forwarder: Forwarder | None, fields: dict[str, Any], payload: bytes
+        self, forwarder: Forwarder | None, fields: dict[str, Any], payload: bytes, frame_size: int
     ) -> None:
         """Serve the `return` op. Raises ValueError if it is malformed."""
         item = GAP if fields.get("gap") else _parse_message(fields, payload)
@@ -171,7 +174,10 @@ class Succession:
         buffer = buffer_of(forwarder.subscription)
         count = buffer.pending + len(tenure.returned)
         size = buffer.size + tenure.returned_bytes + len(payload)
-        if count >= 2 * buffer.max_items or size > 2 * buffer.max_bytes:
+        fits = count < 2 * buffer.max_items and size <= 2 * buffer.max_bytes
+        if fits and tenure.name.uid is not None and item is not GAP:
+            fits = self._quota.charge(tenure.name.uid, item, frame_size)
+        if not fits:
             failures.messages_abandoned += forwarder.is_needed(item)
             if tenure.returned[-1:] != [GAP]:
                 tenure.returned.append(GAP)
@@ -179,7 +185,8 @@ class Succession:
         if isinstance(item, Message) and fields.get("started"):
             tenure.cutoffs[item.id] += 1
             if tenure.cutoffs[item.id] >= MAX_CUTOFFS:
-                self._abandon(tenure, 1, f"{MAX_CUTOFFS} processes left {item.id} unfinished")
+                reason = f"{MAX_CUTOFFS} processes have left {str(item.id)!r} unfinished"
+                self._abandon(tenure, 1, reason)
                 return
         tenure.returned.append(item)
         tenure.returned_bytes += size_of(item)
@@ -269,24 +276,20 @@ def _behavior(options: SubscribeOptions) -> object:
 def _count_returned(tenure: Tenure, before: float = inf) -> int:
     """Like `Forwarder.count_backlog`, for the messages that the client has sent back."""
     later_ids = tenure.forwarder.sent_ids(since=before)
-    messages = (each for each in tenure.returned if isinstance(each, Message))
-    return sum(tenure.forwarder.is_needed(each) and each.id not in later_ids for each in messages)
+    needed = filter(tenure.forwarder.is_needed, tenure.returned)
+    return sum(not later_ids or each.id not in later_ids for each in needed)
 
 
 def _parse_message(frame_fields: dict[str, Any], payload: bytes) -> Message:
     """Rebuild a returned message. Only its user sees it again, so only its size matters."""
-    try:
-        fields = frame_fields["message"]
-        NodeId.parse(fields["origin"])
-        check_topic(fields["topic"])
-        fields["redelivered"] = bool(fields.get("redelivered") or frame_fields.get("started"))
-        for name in ("epoch", "seq", "hops"):
-            if check_count(name, fields[name], 0, "or more").bit_length() > 64:
-                raise ValueError(f"a returned message's {name} is too large")
-        if "trace" in fields and not (
-            len(fields["trace"]) < 64 and wire.pack_trace(fields["trace"])
-        ):
-            raise ValueError("a returned message's trace is invalid")
-        return decode_message(fields, payload, None)
-    except (LookupError, TypeError, AttributeError) as error:
-        raise ValueError(f"a returned message is malformed: {error!r:.80}")
+    fields = frame_fields.get("message")
+    if not isinstance(fields, dict):
+        raise ValueError("a 'return' needs a 'message' or a 'gap'")
+    for name in ("epoch", "seq", "hops"):
+        if type(number := fields.get(name)) is not int or number.bit_length() > 64:
+            raise ValueError(f"a returned message has the invalid {name} {number!r:.40}")
+    for text in (fields.get("origin"), fields.get("topic"), fields.get("trace", "")):
+        if type(text) is not str or len(text) > _MAX_TEXT_LENGTH:
+            raise ValueError(f"a returned message has the invalid field {text!r:.40}")
+    fields["redelivered"] = bool(fields.get("redelivered") or frame_fields.get("started"))
+    return decode_message(fields, payload, None)

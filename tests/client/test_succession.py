@@ -9,7 +9,7 @@ import threading
 import pytest
 
 from plumtree_quic import AsyncClient, Client, MemoryStore, NodeId, PlumtreeConfig, Policy
-from plumtree_quic.admin import client_sessions, client_succession, permissions
+from plumtree_quic.admin import client_quota, client_sessions, client_succession, permissions
 from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.admin.peercred import PeerUser
 from plumtree_quic.client.protocol import subscription_queue
@@ -126,7 +126,7 @@ class Host:
 
     def expire(self):
         for tenure in list(self.succession._parked):
-            tenure.timer._run()
+            self.succession._give_up(tenure, "its time is up")
 
     @property
     def abandoned(self):
@@ -278,6 +278,13 @@ async def test_without_a_successor_only_the_backlog_is_reported(host):
     assert host.abandoned == 3
     assert not list(inside.subscriptions(host.node))
     assert await host.seen_by(await host.start()) == []
+
+
+@one_kind
+async def test_subscription_is_kept_only_for_a_time(host, monkeypatch):
+    monkeypatch.setattr(client_succession, "SUCCESSION_S", 0.01)
+    await host.leave_backlog()
+    await until(lambda: host.abandoned == 3)
 
 
 @one_kind
@@ -493,6 +500,21 @@ async def test_guest_can_park_only_so_much(host, act_as, monkeypatch):
     assert host.abandoned == 3
 
 
+@one_kind
+@pytest.mark.parametrize("limit", ["MAX_RETURNED_BYTES", "MAX_RETURNED_BYTES_PER_GUEST"])
+async def test_guests_returned_messages_count_until_they_are_freed(
+    host, act_as, monkeypatch, limit
+):
+    monkeypatch.setattr(client_quota, limit, 1_500)  # two small messages
+    act_as(1)
+    await host.leave_backlog()
+    assert host.abandoned == 1
+    host.expire()
+    await until(lambda: not host.succession._quota._bytes.total())
+    await host.leave_backlog(2)
+    assert await host.seen_by(await host.start()) == numbers(2)
+
+
 # --- the socket -----------------------------------------------------------------------------------
 
 SUBSCRIBE = {"number": 1, "op": "subscribe", "topics": ["orders"], "subscriber": True}
@@ -528,6 +550,17 @@ async def test_messages_in_the_socket_are_taken_back(host, size):
     await until(lambda: not host.listener._clients)
     assert await host.seen_by(await host.start()) == payloads
     assert host.abandoned == 0
+
+
+@one_kind
+async def test_write_that_fails_after_the_end_of_input_is_no_error(host, caplog):
+    async with subscribed_socket(host):
+        (session,) = host.listener._clients
+    session._frame_reader._reader.feed_eof()
+    session._writer.write(b"x")
+    session._writer.flush()
+    await until(lambda: not host.listener._clients)
+    assert not [each for each in caplog.records if each.levelname == "ERROR"]
 
 
 @one_kind

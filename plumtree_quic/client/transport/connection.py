@@ -58,6 +58,8 @@ _TIMEOUT_GRACE_S = 0.5
 # How long `close` waits for in-flight calls of these kinds.
 _OPS_TO_FINISH = ("ack", "report")
 _CLOSE_TIMEOUT_S = 5.0
+# It waits longer while the node reads a backlog, at more than a socket holds in each such period.
+_MIN_CLOSE_PROGRESS_BYTES = 1 << 20
 
 
 class Connection:
@@ -120,7 +122,10 @@ class Connection:
         calls = [call for session in self.io.sockets for call in session.calls.values()]
         for call in calls:
             while call.op in _OPS_TO_FINISH and not call.is_done and self.io.now() < deadline:
+                unsent_bytes = len(call.session.outgoing)
                 await self.io.wait(call.waiters, deadline)
+                if unsent_bytes - len(call.session.outgoing) > _MIN_CLOSE_PROGRESS_BYTES:
+                    deadline = self.io.now() + _CLOSE_TIMEOUT_S
 
     def end_subscribers(self) -> None:
         """Hand over or report what the subscribers have not finished, and report their losses."""
