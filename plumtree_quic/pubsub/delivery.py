@@ -53,7 +53,6 @@ from plumtree_quic.pubsub.subscription import (
     close_durable,
     count_reordered,
     held_offsets,
-    held_ranges,
 )
 from plumtree_quic.pubsub.unacked import save_topics
 from plumtree_quic.runtime.callbacks import Callbacks
@@ -97,6 +96,7 @@ class Delivery(Feature):
         self._callbacks = callbacks
         self._driver = driver
         self.streams = streams
+        self.restarts = driver.restarts
         self.rejected = streams.rejected
         self.key_client = key_client
         store = self._store = state.store
@@ -429,12 +429,9 @@ class Delivery(Feature):
         """Return the arrival time from which a subscription that closes now misses messages."""
         return self._reassembler.chunks.oldest_start(time.monotonic())
 
-    def held_up(self) -> Iterator[tuple[MemberKey, int, int]]:
-        """Yield (origin, epoch, seq) for what is incomplete, lacks a key or is held back."""
-        yield from self._reassembler.chunks.incomplete()
-        yield from self.key_client.keyless()
-        for subscription in self.subscriptions.ordered():
-            yield from ((each.origin, each.epoch, each.first) for each in held_ranges(subscription))
+    def incomplete(self) -> list[tuple[MemberKey, int, int]]:
+        """Return (origin, epoch, seq) for what has arrived, but lacks a chunk or a key."""
+        return self._reassembler.chunks.incomplete() + self.key_client.keyless()
 
     def next_offset_of(self, subscription: AnySubscription) -> int:
         """Return the offset of the first message that `subscription` has not received."""
