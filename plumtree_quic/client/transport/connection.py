@@ -470,7 +470,7 @@ class Connection:
         self,
         queue: "SubscriptionQueue",
         returned: Iterable[ClientFrame],
-        on_failure: Callable[[], object] | None,
+        on_failure: Callable[[], None] | None,
     ) -> None:
         """See `Session.park`. `finish` waits for the node only if there is an `on_failure`."""
         call = self._queues[queue]
@@ -480,7 +480,7 @@ class Connection:
         if on_failure is not None:
             # The node answers once it has read the frames above, unless it can no longer report.
             barrier = call.session.start({"op": "report"})
-            barrier.on_change = lambda _: barrier.error and on_failure()
+            barrier.on_change = lambda _: on_failure() if barrier.error else None
 
     def close_subscription_soon(self, queue: "SubscriptionQueue") -> None:
         """Close a subscription from any thread, or from a finalizer."""
