@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 
 import pytest
 
@@ -110,6 +111,11 @@ async def test_jobs_that_no_disk_keeps_for_the_replica_run_without_their_publish
         web = await shop.open(store=store())
         web.keep_for(group, topics=topics, replicas=replicas)
         await work_and_stop(shop, web)
+        # Under a new name, the replica would skip an ended publisher's messages as history.
+        number = next(shop.names)
+        shop.names = itertools.chain([number], shop.names)
+        async with shop.node(f"billing#{number}") as predecessor:
+            await predecessor.ready()
         await shop.add(1)
         await open_kiosk(shop)
         assert shop.missing == []
