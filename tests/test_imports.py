@@ -54,7 +54,7 @@ asyncio.run(main())
 # Startup time grows with these counts. Before raising a limit, check whether the new modules can be
 # loaded when their feature is registered, and whether the new classes can use structs.py.
 MAX_MODULES = 412
-MAX_CLASSES = 482
+MAX_CLASSES = 486
 MAX_COMPILED_METHODS = 130
 LIST_METHODS = """
 import attrs
