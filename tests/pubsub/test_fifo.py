@@ -250,6 +250,15 @@ def test_gap_at_the_end_of_an_epoch_is_not_reported_again(last):
     assert rig.put(2, last) == []
 
 
+@pytest.mark.parametrize(("last_seen", "gaps"), [(3, []), (2, [MissingRange(A, 1, 3, 3)])])
+def test_seen_end_of_an_epoch_is_no_gap_even_after_the_timeout(last_seen, gaps):
+    rig = Rig()
+    rig.put(1)
+    rig.see(2, last_seen)
+    rig.put(1, epoch=2, previous=(1, 3))
+    assert seqs(rig.advance(HOLD_S)) == [*gaps, 1]
+
+
 def test_gaps_are_remembered_for_a_limited_number_of_ended_epochs():
     rig = Rig()
     for epoch in range(1, MAX_ENDED_EPOCHS + 3):
