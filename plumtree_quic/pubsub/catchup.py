@@ -159,6 +159,8 @@ class CatchUp:
             cursor.since_ms is None or cursor.next_offset >= cursor.first_new_offset
         )
         self.subscription.on_capacity = self.pull
+        # The reports so far have not reached this subscription's `on_gap`.
+        self._decrypter.counted_offsets = Intervals()
 
     @property
     def subscription(self) -> AnySubscription:
@@ -465,7 +467,7 @@ class CatchUp:
         unreadable = partial(self._decrypter.unreadable, stored.bundle, self.subscription.matches)
         owed = self._outstanding(stored, unreadable(), due)
         lost = [each for span in owed for each in self.keyless.awaited.missing(*span)]
-        self._count_lost(stored, sum(last - first + 1 for first, last in lost))
+        self._count_lost(stored, lost)
         # A key that seems foreign may still arrive, if its origin had the new policy first.
         keyless = self._outstanding(stored, unreadable(include_foreign=True), due)
         awaited = [each for span in keyless for each in self.keyless.awaited.within(*span)]
@@ -473,9 +475,13 @@ class CatchUp:
         shift = stored.at - stored.bundle.first
         return [(first - shift, last - shift) for first, last in offsets]
 
-    def _count_lost(self, stored: StoredBundle, count: int) -> None:
+    def _count_lost(self, stored: StoredBundle, offsets: Sequence[Range]) -> None:
         # The node counts the losses among live bundles, once for all subscriptions.
         if stored.at < self._first_live_offset or stored.history:
+            counted = self._decrypter.counted_offsets
+            count = Intervals.of(each for span in offsets for each in counted.missing(*span)).size
+            for span in offsets:
+                counted.add(*span)
             self._decrypter.count_lost(stored.bundle, count, stored.bundle.topics)
 
     def _pass_over_chunks(self, chunks: Sequence[StoredBundle]) -> bool:
@@ -534,7 +540,8 @@ class CatchUp:
                 self._acknowledge_chunks(complete.chunks)
             messages = []
         elif is_lost:
-            self._count_lost(stored, not is_awaited)
+            at = complete.chunks[0].at
+            self._count_lost(stored, [] if is_awaited else [(at, at)])
         elif not messages:
             self._acknowledge_chunks(complete.chunks)
         elif self.name:

@@ -54,7 +54,12 @@ def _unlock(keys: dict[str, TopicKey]) -> dict[str, DecryptionKey]:
 
 
 class Decrypter:
-    """Opens sealed bundles. `validate` is the delegate's check, if it has one."""
+    """Opens sealed bundles. `validate` is the delegate's check, if it has one.
+
+    Attributes:
+        counted_offsets: the stored messages that a subscription has counted as unreadable, so that
+            the other open ones do not count them again.
+    """
 
     def __init__(
         self,
@@ -68,6 +73,7 @@ class Decrypter:
         self._key_client = key_client
         self._validate = validate
         self.provenance = ProvenanceLog(driver, key_client)
+        self.counted_offsets = Intervals()
         self._unreadable_count = 0
         self._rejected_count = 0
 

@@ -448,6 +448,24 @@ async def test_key_of_a_keepers_backlog_is_failing_between_its_offers():
 
 @small_and_large
 @virtual
+async def test_stored_message_without_a_key_is_counted_once_for_open_subscriptions(store, payload):
+    async with publisher_and_reader(store=store) as (net, publisher, reader):
+        withhold_key(reader)
+        await publisher.broadcast(payload, "pay.eu")
+        await asyncio.sleep(1)
+        await reader.shutdown()
+        reader = await start(net, "r", store=store)
+        withhold_key(reader)
+        async with reader.subscribe(since=0), reader.subscribe(since=0):
+            await asyncio.sleep(TTL_S + 1)
+        assert lost(reader) == 1
+        async with reader.subscribe(since=0):
+            await asyncio.sleep(TTL_S + 1)
+        assert lost(reader) == 2
+
+
+@small_and_large
+@virtual
 async def test_late_key_reaches_only_unordered_subscriptions_that_read_the_store(store, payload):
     async with publisher_and_reader(store=store) as (_, publisher, reader):
         durable, replay = reader.subscribe(**DURABLE), reader.subscribe(since=0)
