@@ -1427,6 +1427,16 @@ def test_security_warning_after_a_cluster_restart_needs_a_cause(restarted):
     assert not violated_by_restart(restarted)
 
 
+def test_map_is_refused_after_a_cluster_restart_only_to_a_reader_that_is_denied(restarted):
+    fields = {"peer": "spiffe://test/node/reader-2", "handler": "map:rates"}
+    restarted["api-1"].security_warnings.append((25.0, "call.refused", fields))
+    denials = restarted.history.denials["reader-2", "rates"]
+    denials.append(Event("denial", ["reader-2"], 1.0, 9.0))
+    assert violated_by_restart(restarted) == {"no security warning"}
+    denials.append(Event("denial", ["reader-2"], 20.0, 30.0))
+    assert not violated_by_restart(restarted)
+
+
 # --- jobs that keepers have confirmed -------------------------------------------------------------
 
 

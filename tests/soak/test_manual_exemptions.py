@@ -6,7 +6,7 @@ import pytest
 
 from plumtree_quic import Gap
 from tests.soak.system import exemptions
-from tests.soak.system.history import ClusterRestart, Confirmation, HealthSample
+from tests.soak.system.history import ClusterRestart, Confirmation, Event, HealthSample
 from tests.soak.system.plan import KEEPERS
 from tests.soak.test_checks import Story, confirm, violated_by_restart
 
@@ -305,3 +305,19 @@ def test_publisher_stays_degraded_only_for_five_minutes_after_an_unconfirmed_cal
         story.history.kept_by[sent] = Confirmation(sent, 10.0, outcome, True, ended_at=at)
     sample = HealthSample(story[name], sampled_at, (reason,))
     assert any(exemptions.last_jobs_were_unconfirmed(story.history, sample, reason)) == is_excused
+
+
+@pytest.mark.parametrize(
+    ("reader_denied_at", "writer_denied_at", "is_excused"),
+    [(5.0, 50.0, True), (5.0, 5.0, False), (None, 50.0, False)],
+)
+def test_map_entry_is_refused_for_good_only_by_a_writer_that_is_denied_itself(
+    reader_denied_at, writer_denied_at, is_excused
+):
+    story = Story("private_maps own_policies", "reader-1", "reader-2")
+    for name, at in (("reader-2", reader_denied_at), ("reader-1", writer_denied_at)):
+        if at is not None:
+            story.history.denials[name, "rates"].append(Event("denial", [name], at - 1, at + 1))
+    reason = "map 'rates' was refused entries whose authors did not let this node read them"
+    story.history.health.append(HealthSample(story["reader-2"], 50.0, (reason,)))
+    assert ("health returns" not in story.violated) == is_excused

@@ -16,6 +16,7 @@ from plumtree_quic.queues.job_store.intake import FULL
 from tests.soak.system import events, keepers
 from tests.soak.system.history import ALWAYS, GROUP, SPREAD_S, WITNESS, Event
 from tests.soak.system.plan import ARCHIVE, COPIES, INSTANCES, KEEPERS, LARGE_BYTES
+from tests.soak.system.policies import PRIVATE_MAP, has_read_only_copies
 from tests.soak.system.sites import HUB, has_path
 
 # The figures of the manual.
@@ -1152,6 +1153,23 @@ def policy_still_denies(history, sample, reason):
     for (name, topic), denials in history.denials.items():
         if name == process.name and (f"'{topic}'" in reason or "failing to get the key" in reason):
             yield from (each for each in denials if each.overlaps(sample.at, sample.at))
+
+
+@excuses("health")
+def denied_writer_kept_an_old_audience(history, sample, reason):
+    """A writer that is denied the map cannot learn that an entry's audience has changed.
+
+    It keeps refusing the entry to a reader that an earlier policy left out, and does not say which
+    entry that is. Manual: failure-modes.md#shared-maps.
+    """
+    name = sample.process.name
+    is_refused = reason.startswith(f"map '{PRIVATE_MAP}' was refused entries whose authors")
+    was_denied = any(each.began_at < sample.at for each in history.denials[name, PRIVATE_MAP])
+    if is_refused and was_denied and not has_read_only_copies(history.plan):
+        for writer in history.processes:
+            if writer.name != name and writer.ready_at < sample.at < writer.ended_at:
+                denials = history.denials[writer.name, PRIVATE_MAP]
+                yield from (each for each in denials if each.overlaps(sample.at, sample.at))
 
 
 @excuses("health")

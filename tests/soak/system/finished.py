@@ -9,6 +9,7 @@ from tests.soak.system import losses
 from tests.soak.system.exemptions import Finding, first_use
 from tests.soak.system.history import GROUP
 from tests.soak.system.plan import ARCHIVE, KEEPERS
+from tests.soak.system.policies import PRIVATE_MAP
 
 
 def check_finished(history):
@@ -74,6 +75,9 @@ def check_security_warnings(history):
             continue
         for at, kind, fields in process.security_warnings:
             is_denied = kind == "key.refused" and history.plan.has_spy
+            if kind == "call.refused" and fields["handler"] == f"map:{PRIVATE_MAP}":
+                denials = history.denials[fields["peer"].rpartition("/")[2], PRIVATE_MAP]
+                is_denied = any(each.overlaps(at, at) for each in denials)
             is_revoked = any(identity in str(fields) for identity in history.revoked)
             if not (is_denied or is_revoked):
                 text = f"{process.name} logs {kind} at {at:.3f}: {fields}"
