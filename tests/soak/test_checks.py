@@ -11,6 +11,7 @@ from tests.soak.system import checks
 from tests.soak.system.history import (
     ALWAYS,
     GROUP,
+    UNCLAIMED,
     Blackout,
     Call,
     Cancellation,
@@ -338,13 +339,12 @@ def test_fifo_order_holds_across_a_restart_of_the_publisher(name):
 @pytest.mark.parametrize(
     ("ended_at", "is_graceful", "violated"),
     [
-        (10.5, True, []),
-        (12.0, True, ["no duplicates"]),
+        (10.0, True, ["no duplicates"]),
         (12.0, False, []),
         (16.0, False, ["no duplicates"]),
     ],
 )
-def test_reader_repeats_only_the_last_messages_before_a_restart(ended_at, is_graceful, violated):
+def test_reader_repeats_only_the_last_messages_before_a_crash(ended_at, is_graceful, violated):
     story = Story("", "reader-1")
     sent = story.publish(9.0)
     story.call("reader-1", sent, 9.0)
@@ -600,26 +600,67 @@ def test_nothing_excuses_the_loss_of_a_backlog():
     story = Story("slow_readers", "reader-2")
     sent = story.publish(1.0)
     story["reader-2"].unstarted = [sent]
-    story.processes["reader-2"] = story.end("reader-2", 5.0, is_graceful=True, back_at=200.0)
-    story["reader-2"].on_gap_times.append(200.0)
+    story.processes["reader-2"] = story.end("reader-2", 5.0, is_graceful=True, back_at=400.0)
+    story["reader-2"].on_gap_times.append(400.0)
     assert story.violated == ["backlogs are resumed"]
-    story.call("reader-2", sent, 200.0)
+    story.call("reader-2", sent, 400.0)
     assert story.violated == []
 
 
 @pytest.mark.parametrize(
-    ("called_at", "violated"), [(4.5, []), (2.0, ["backlogs go to their subscriber"])]
+    ("is_graceful", "violated"), [(False, []), (True, ["backlogs go to their subscriber"])]
 )
-def test_fast_subscriber_repeats_only_the_usual_window_of_a_restart(called_at, violated):
+def test_fast_subscriber_repeats_a_message_only_after_a_crash(is_graceful, violated):
     story = Story("slow_readers", "reader-2")
     sent = story.publish(1.0)
     old = story["reader-2"]
-    old.unstarted = [sent]
-    new = story.processes["reader-2"] = story.end("reader-2", 5.0, is_graceful=True, back_at=7.0)
-    story.call("reader-2", sent, 7.0)
-    calls = [Call(sent, old, called_at, called_at, "ok"), Call(sent, new, 7.0, 7.0, "ok")]
+    story.call("reader-2", sent, 1.0)
+    new = story.end("reader-2", 5.0, is_graceful=is_graceful, back_at=7.0)
+    calls = [Call(sent, old, 4.9, 4.9, "ok"), Call(sent, new, 7.0, 7.0, "ok")]
     story.history.sibling_calls[sent.number] = calls
     assert story.violated == violated
+
+
+@pytest.mark.parametrize(("back_at", "violated"), [(200.0, ["no loss"]), (400.0, [])])
+def test_stopped_subscriber_misses_nothing_for_five_minutes(back_at, violated):
+    story = Story("", "reader-2")
+    story.end("reader-2", 5.0, is_graceful=True, back_at=back_at).on_gap_times.append(back_at)
+    story.publish(10.0)
+    assert story.violated == violated
+
+
+@pytest.mark.parametrize(
+    ("is_redelivered", "violated"), [(True, []), (False, ["cut-off calls are marked"])]
+)
+def test_call_that_a_stop_has_cut_off_is_no_repeat_but_is_marked(is_redelivered, violated):
+    story = Story("", "reader-2")
+    sent = story.publish(1.0)
+    story.call("reader-2", sent, 1.0, "cancelled")
+    story.processes["reader-2"] = story.end("reader-2", 1.5, is_graceful=True, back_at=7.0)
+    story.call("reader-2", sent, 7.0, is_redelivered=is_redelivered)
+    assert story.violated == violated
+
+
+@pytest.mark.parametrize(
+    ("stopping", "reported_at", "count", "is_true"),
+    [
+        (["api-1", "api-2"], 20.0, 1, True),
+        (["api-1", "api-2"], 20.0, 2, False),
+        (["api-1"], 20.0, 1, False),
+        ([], 20.0, 1, False),
+        ([], 305.0, 1, True),
+    ],
+)
+def test_unclaimed_messages_are_reported_only_once_nobody_keeps_them(
+    stopping, reported_at, count, is_true
+):
+    story = Story("", "reader-1")
+    story.end("reader-1", 5.0, is_graceful=True)
+    story.publish(10.0)
+    for name in stopping:
+        story.end(name, 20.0, is_graceful=True)
+    story["api-1"].losses.append((reported_at, UNCLAIMED, count))
+    assert story.violated == ([] if is_true else ["reports are true"])
 
 
 def test_running_node_must_count_what_on_gap_announces():

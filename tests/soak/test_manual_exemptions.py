@@ -108,24 +108,37 @@ def test_only_an_iterator_skips_cached_messages_after_a_long_downtime(
     assert story.violated == ([] if is_excused else ["no loss"])
 
 
+def test_keyed_subscriber_does_not_repeat_what_has_overtaken_its_backlog():
+    story = Story("keys", "reader-2")
+    left, finished = story.publish(1.0), story.publish(2.0)
+    story.call("reader-2", finished, 2.0)
+    story["reader-2"].unstarted = [left]
+    story.processes["reader-2"] = story.end("reader-2", 8.0, is_graceful=True, back_at=10.0)
+    story.call("reader-2", left, 10.0)
+    assert story.violated == []
+    story.call("reader-2", finished, 11.0)
+    assert story.violated == ["no duplicates"]
+
+
 @pytest.mark.parametrize(
-    ("features", "left", "is_excused"),
+    ("features", "published_at", "is_reported", "is_excused"),
     [
-        ("keys", (1.0, "api-1"), True),
-        ("", (1.0, "api-1"), False),
-        ("keys", (1.0, "api-2"), False),
-        ("keys", (3.0, "api-1"), False),
+        ("", 15.0, False, True),
+        ("state_dirs", 15.0, False, False),
+        ("state_dirs", 15.0, True, True),
+        ("", 10.5, False, False),
+        ("", 25.0, False, False),
     ],
 )
-def test_keyed_subscriber_repeats_only_what_follows_its_backlog(features, left, is_excused):
-    story = Story(features, "reader-2")
-    sent = {each: story.publish(*each) for each in sorted([left, (2.0, "api-1")])}
-    story.call("reader-2", sent[2.0, "api-1"], 2.0)
-    story["reader-2"].unstarted = [sent[left]]
-    story.processes["reader-2"] = story.end("reader-2", 8.0, is_graceful=True, back_at=10.0)
-    for at, each in enumerate(sent.values(), 10):
-        story.call("reader-2", each, at)
-    assert story.violated == ([] if is_excused else ["no duplicates"])
+def test_restart_of_all_nodes_loses_in_silence_only_if_a_subscriber_is_late_without_state(
+    features, published_at, is_reported, is_excused
+):
+    story = Story(f"slow_readers {features}", "reader-2")
+    restart_everything(story, api_1=12.0, reader_2=20.0)
+    story.publish(published_at)
+    if is_reported:
+        story["reader-2"].losses.append((30.0, "tree_ids_missed", 1))
+    assert ("losses are reported" not in violated_by_restart(story)) == is_excused
 
 
 def test_late_store_excuses_no_missing_message():
@@ -185,16 +198,14 @@ def test_recorded_job_repeats_only_if_the_named_keeper_missed_its_result(
 @pytest.mark.parametrize(
     ("slowdown", "missing", "is_graceful", "is_excused"),
     [
-        (("reader-1", 2.0, 30.0), (3.0, "api-1"), True, True),
+        (("reader-1", 2.0, 30.0), (3.0, "api-1"), True, False),
         (("reader-1", 2.0, 30.0), (3.0, "api-2"), False, True),
-        (("reader-1", 2.0, 30.0), (3.0, "api-2"), True, False),
-        (("reader-1", 2.0, 30.0), (5.0, "api-1"), True, False),
         (("reader-1", 2.0, 30.0), None, False, False),
-        (("reader-1", 2.0, 12.0), (3.0, "api-1"), True, False),
-        (("api-2", 2.0, 30.0), (3.0, "api-1"), True, False),
+        (("reader-1", 2.0, 12.0), (3.0, "api-1"), False, False),
+        (("api-2", 2.0, 30.0), (3.0, "api-1"), False, False),
     ],
 )
-def test_slow_reader_repeats_only_if_it_ended_before_it_had_caught_up(
+def test_slow_reader_repeats_only_if_it_crashed_before_it_had_caught_up(
     slowdown, missing, is_graceful, is_excused
 ):
     story = Story("", "reader-1")
@@ -252,19 +263,19 @@ def test_accepted_by_says_that_a_job_was_dropped_only_if_it_has_failed(
 
 
 @pytest.mark.parametrize(
-    ("publisher", "is_keyless", "is_excused"),
-    [("api-1", True, True), ("api-1", False, False), ("api-2", True, False)],
+    ("is_graceful", "is_keyless", "is_excused"),
+    [(False, True, True), (False, False, False), (True, True, False)],
 )
-def test_restart_repeats_what_follows_a_keyless_message_from_before_the_process(
-    publisher, is_keyless, is_excused
+def test_only_a_crash_repeats_what_follows_a_keyless_message_from_before_the_process(
+    is_graceful, is_keyless, is_excused
 ):
     story = Story("private", "reader-1")
     story["reader-1"].started_at = story["reader-1"].ready_at = 5.0
-    awaited = story.publish(1.0, publisher)
+    awaited = story.publish(1.0)
     sent = story.publish(2.0)
     story.call("reader-1", sent, 6.0)
     story["reader-1"].keyless = {awaited.number} if is_keyless else set()
-    story.processes["reader-1"] = story.end("reader-1", 20.0, is_graceful=True, back_at=25.0)
+    story.processes["reader-1"] = story.end("reader-1", 20.0, is_graceful=is_graceful, back_at=25.0)
     story.call("reader-1", sent, 26.0)
     assert ("no duplicates" not in story.violated) == is_excused
 

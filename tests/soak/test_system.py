@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 MAX_EXAMPLES = 3
 # These have tests of their own, and would make the other seeds slower.
 OVERLOAD = ("slow_member", "bursts")
-SEPARATE = (*OVERLOAD, *JOB_FEATURES)
+SEPARATE = (*OVERLOAD, *JOB_FEATURES, "releases")
 CLUSTER_RESTARTS = ("everything_restarts", "everything_restarts_with_keepers")
 
 
@@ -91,6 +91,9 @@ def test_scenario_keeps_every_invariant(name, seed):
         assert outcome.counts["rested"] > 0
     elif name == "slow_readers":
         assert outcome.counts["stops with a backlog"] >= 2
+    elif name == "release":
+        assert not outcome.counts["lost"]
+        assert not outcome.counts["loss reports"]
     elif name == "partition":
         assert outcome.counts["repeated"] < outcome.counts["messages"] / 5
 

@@ -4,6 +4,7 @@ A seed selects a combination of features (plan.py). The run starts nodes (deploy
 disk.py, instances.py) under policies (policies.py), gives them work (workload.py, failed_jobs.py,
 pending_jobs.py, maps.py) and injects faults (faults.py, blackouts.py, overload.py, pauses.py,
 renewal.py, replacements.py, hung_disks.py, breakdowns.py), or follows a script (scenarios.py).
+After the faults, it restarts readers (backlogs.py) and several services (releases.py) gracefully.
 Everything that happens is recorded (history.py, secrecy.py), and checked against eleven rules
 (checks.py, losses.py, order.py, waits.py, promise.py, finished.py, copies.py, delays.py). A run
 with a durable group ends with restarts of the whole cluster (cluster_restarts.py). All exemptions

@@ -5,11 +5,12 @@ and latency still apply, and a publisher can restart at the same time.
 """
 
 import asyncio
+import contextlib
 import itertools
 from math import inf
 
 from tests.soak.system import losses
-from tests.soak.system.exemptions import REPEATED_AFTER_STOP_S, Finding, first_use
+from tests.soak.system.exemptions import Finding, first_use
 from tests.soak.system.history import SPREAD_S
 from tests.soak.system.plan import LARGE_BYTES, READER_CONCURRENCY
 
@@ -20,8 +21,41 @@ TRICKLE_INTERVAL_S = 0.7
 MAX_DOWN_S = 3.0
 # A shorter cache would expire the backlog during a second restart.
 MIN_TTL_FOR_TWO_RESTARTS_S = 60.0
-# A stop gives up on a call that waits for a retry, so none of these messages fails.
+# With `dead_letter`, a stop gives up on a call that waits for a retry, so none of these fails.
 TRAITS = {"work_s": 0.001, "failures": 0, "is_buggy": False}
+
+
+async def until_quiet(deployment):
+    """Wait until the nodes have rejoined, and the readers' retries and gaps have ended."""
+    history = deployment.history
+    while deployment.now() < SPREAD_S + max(
+        [
+            *(each.healed_at + each.rejoin_s for each in history.partitions),
+            *(each.ended_at + history.plan.cache_ttl_s for each in history.slowdowns),
+            *(call.started_at for call in history.all_calls("reader-2")),
+        ],
+        default=-inf,
+    ):
+        await asyncio.sleep(1.0)
+
+
+async def _publish(deployment, workload, rng, size):
+    if publishers := deployment.running("api"):
+        await workload.publish(rng.choice(publishers), **TRAITS, size=size)
+
+
+@contextlib.contextmanager
+def trickle(deployment, workload, rng):
+    """Keep publishing small messages, from any publisher that is serving."""
+
+    async def generate():
+        while True:
+            await asyncio.sleep(TRICKLE_INTERVAL_S)
+            deployment.spawn(_publish(deployment, workload, rng, 20))
+
+    task = deployment.spawn(generate())
+    yield
+    task.cancel()
 
 
 class Backlogs:
@@ -38,46 +72,22 @@ class Backlogs:
 
     async def inject(self):
         deployment, rng = self._deployment, self._rng
-        await self._until_quiet()
+        await until_quiet(deployment)
         self._began_at = deployment.now()
         readers = deployment.serving("reader")
         readers = [each for each in readers if each.identity not in self._history.revoked]
         self._workload.slow_readers = dict.fromkeys((each.name for each in readers), SLOW_CALL_S)
         for index in range(BURST):
             is_large = "large" in self._plan and index == BURST - READER_CONCURRENCY
-            await self._publish(size=LARGE_BYTES[0] if is_large else 20)
+            await _publish(deployment, self._workload, rng, LARGE_BYTES[0] if is_large else 20)
             await asyncio.sleep(0.005)
-        # Any repeat of the burst is then outside the usual window of a restart.
-        await asyncio.sleep(2 * REPEATED_AFTER_STOP_S)
+        await asyncio.sleep(SLOW_CALL_S)
         steps = [self._restart(each) for each in readers]
         if rng.random() < 0.4:
             steps.append(self._restart_publisher())
-        trickle = deployment.spawn(self._trickle())
-        await asyncio.gather(*steps)
-        trickle.cancel()
+        with trickle(deployment, self._workload, rng):
+            await asyncio.gather(*steps)
         await asyncio.sleep(SPREAD_S)
-
-    async def _until_quiet(self):
-        """Wait until the nodes have rejoined, and the readers' retries and gaps have ended."""
-        history = self._history
-        while self._deployment.now() < SPREAD_S + max(
-            [
-                *(each.healed_at + each.rejoin_s for each in history.partitions),
-                *(each.ended_at + self._plan.cache_ttl_s for each in history.slowdowns),
-                *(call.started_at for call in history.all_calls("reader-2")),
-            ],
-            default=-inf,
-        ):
-            await asyncio.sleep(1.0)
-
-    async def _publish(self, **traits):
-        if publishers := self._deployment.running("api"):
-            await self._workload.publish(self._rng.choice(publishers), **TRAITS, **traits)
-
-    async def _trickle(self):
-        while True:
-            await asyncio.sleep(TRICKLE_INTERVAL_S)
-            self._deployment.spawn(self._publish(size=20))
 
     async def _restart(self, process):
         """Restart a reader. Its next process may be just as slow, and restart too."""
@@ -124,11 +134,10 @@ def check_resumed(history):
 
 
 def check_siblings(history):
-    """A subscriber that kept up does not get the backlog of another one on its node."""
+    """A subscriber that kept up gets nothing again, such as the backlog of another one."""
     for calls in history.sibling_calls.values():
         for first, second in itertools.pairwise(calls):
-            if first.process.unstarted:
-                text = f"{first.sent} ran as {first} and as {second}"
-                is_restart = first.process is not second.process
-                use = first_use("duplicate", history, first, second) if is_restart else None
-                yield Finding("backlogs go to their subscriber", text, use)
+            text = f"{first.sent} ran as {first} and as {second}"
+            is_restart = first.process is not second.process
+            use = first_use("duplicate", history, first, second) if is_restart else None
+            yield Finding("backlogs go to their subscriber", text, use)

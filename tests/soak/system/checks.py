@@ -1,10 +1,10 @@
 """The rules of the whole-system test. Each check reads a `History`, and yields `Finding`s.
 
-1. Joins, leaves, restarts and deploys cause no loss, reordering, repeat of a finished job, loss
-   report or `Gap` (order.py, losses.py). This assumes that a replica or keeper of each job keeps
-   running, subscribers return within the retention, and their calls succeed before the shutdown
-   deadline. A reader's backlog goes to its next process, with no exemption, and to no other
-   subscriber (backlogs.py).
+1. Joins, leaves, restarts and deploys, also of several services at once, cause no loss, reordering,
+   repeat of a finished message, loss report or `Gap` (order.py, losses.py). This assumes that one
+   neighbor keeps running, and so does a replica or keeper of each job, and that subscribers return
+   within five minutes. A reader's backlog goes to its next process, with no exemption, and to no
+   other subscriber (backlogs.py). So does a call that was cut off, marked as `redelivered`.
 2. Every accepted message is handled, dead-lettered or reported through `on_loss` (losses.py).
 3. Loss reports are true, unless the node could not reach whoever had the message (losses.py).
 4. Once its consumer has a free slot and its key is free, a message starts within 15 s, or 45 s
@@ -28,9 +28,10 @@
    nearly full and that nothing was sent (promise.py).
 9. After a graceful stop of all nodes, they can start in any order and number. No declared job that
    its publisher, or with "copies" every keeper, had recorded as finished runs again or is listed as
-   failed, no pending job is lost, and no loss alarm or security warning is false (finished.py). A
-   named keeper without `publishers`, and a node that starts before those with stores, have
-   exemptions.
+   failed, no pending job is lost, and no loss alarm or security warning is false (finished.py). No
+   subscriber repeats a message, and a node reports each one that a subscriber misses. A named
+   keeper without `publishers`, a node that starts before those with stores, and a subscriber that
+   starts late without a state directory have exemptions.
 10. A job that `kept_by` has confirmed is handled or listed as failed, with no exemption, although
     its publisher is killed and the keepers lose their disks one at a time. `kept_by` is true, and
     succeeds if two keepers are in reach and have room. Neither its publisher nor a replica that
@@ -242,6 +243,7 @@ CHECKS = (
     delays.check_broken_replicas,
     order.check_once,
     order.check_no_duplicates,
+    order.check_redelivered,
     order.check_exclusion,
     order.check_fifo,
     order.check_key_order,
@@ -260,6 +262,7 @@ CHECKS = (
 RESTART_CHECKS = (
     finished.check_finished,
     finished.check_pending,
+    finished.check_missed,
     finished.check_alarms,
     finished.check_security_warnings,
     losses.check_dead_letters,
@@ -272,6 +275,8 @@ RESTART_CHECKS = (
     delays.check_delays,
     delays.check_long_retries,
     order.check_once,
+    order.check_no_duplicates,
+    backlogs.check_siblings,
     waits.check_slots,
     check_health,
     check_audience,

@@ -1,17 +1,21 @@
 """Stops every node gracefully, and starts fewer of them in random order.
 
-This follows the rest of a run, once that has settled and was judged. finished.py has the checks,
-which do not cover waits, order, or delivery outside the group. The phase needs a durable group, a
-single site and at most 16 nodes. `--without full_restart` omits it.
+This follows the rest of a run, once that has settled and was judged. The nodes stop and start at
+once or with gaps, and publishers may publish whenever they are ready. finished.py has the checks,
+which do not cover waits or order. The phase needs a durable group, a single site and at most 16
+nodes. `--without full_restart` omits it.
 """
 
 import asyncio
+import contextlib
 
 from tests.soak.outboxes import finished_jobs, unfinished_jobs
 from tests.soak.system import losses
+from tests.soak.system.backlogs import trickle
 from tests.soak.system.blackouts import gather
 from tests.soak.system.history import GROUP, SPREAD_S, ClusterRestart
 from tests.soak.system.plan import INSTANCES, KEEPERS
+from tests.soak.system.releases import in_any_order
 
 # The second one shows what the nodes made of the first, such as the jobs that they adopted.
 RESTART_COUNT = 2
@@ -24,6 +28,8 @@ MAX_ABSENCE_S = 60.0
 UPTIME_S = 15.0
 # About as long as the nodes take to stop and to start.
 LATE_DELAY_S = 70.0
+# A new default group begins with the messages of a cluster that is younger than message_cache_ttl.
+MIN_TTL_FOR_TRAFFIC_S = 120.0
 
 
 class ClusterRestarts:
@@ -61,7 +67,8 @@ class ClusterRestarts:
         is_lasting = plan.work_retention_s("api-1") > 3 * plan.store_retention_s + 3_600.0
         if (is_lasting and plan.has_store("api-1")) or "copies" in plan:
             await self._leave_jobs_pending(down_s)
-        await self._stop(deployment.nodes)
+        with self._traffic():
+            await self._stop(deployment.nodes)
         self._record_stop(restart)
         deployment.is_up.clear()
         await asyncio.sleep(down_s)
@@ -70,8 +77,15 @@ class ClusterRestarts:
         blackout.ended_at = deployment.now()
         await self._publish(2)  # only a later message reveals a gap
 
+    def _traffic(self):
+        """Return a context that publishes, unless the plan's jobs expire within a restart."""
+        plan = self._plan
+        if plan.cache_ttl_s < MIN_TTL_FOR_TRAFFIC_S or "copies" in plan or self._rng.random() < 0.3:
+            return contextlib.nullcontext()
+        return trickle(self._deployment, self._workload, plan.rng("restart traffic"))
+
     def _next_names(self):
-        """Return the nodes to start, in order. The replicas have new names."""
+        """Return the nodes to start. The replicas have new names."""
         deployment, rng = self._deployment, self._rng
         names = [
             each.name
@@ -85,7 +99,6 @@ class ClusterRestarts:
             names += [name for name in INSTANCES if name not in names]
         replica_count = rng.randint(1, max(2, len(deployment.serving("worker")) - 1))
         names += [deployment.next_replica_name() for _ in range(replica_count)]
-        rng.shuffle(names)
         return names
 
     async def _publish(self, count, work_s=0.01, delay_s=0.0):
@@ -108,12 +121,8 @@ class ClusterRestarts:
         await asyncio.sleep(2.0)  # so that the other subscribers have them
 
     async def _stop(self, processes):
-        deployment, rng = self._deployment, self._rng
-        stops = []
-        for process in rng.sample(list(processes), len(processes)):
-            stops.append(deployment.spawn(deployment.stop(process)))
-            await asyncio.sleep(rng.choice(STOP_GAPS_S))
-        await gather(stops)
+        deployment = self._deployment
+        await in_any_order(deployment, deployment.stop, processes, self._rng, STOP_GAPS_S)
 
     def _record_stop(self, restart):
         deployment, history, plan = self._deployment, self._history, self._plan
@@ -147,12 +156,9 @@ class ClusterRestarts:
             absence_s = min(absence_s, MAX_ABSENCE_S)
         is_late = "declared" in plan and absence_s <= MAX_ABSENCE_S and rng.random() < 0.5
         late_names = self._choose_late_names() if is_late else []
-        starts = []
-        for name in names:
-            if name not in late_names:
-                await asyncio.sleep(rng.choice(START_GAPS_S) if starts else 0.0)
-                starts.append(deployment.spawn(deployment.start(name)))
-        await gather(starts)
+        names = [name for name in names if name not in late_names]
+        with self._traffic():
+            await in_any_order(deployment, deployment.start, names, rng, START_GAPS_S)
         if is_late:
             await self._publish(3)
             await asyncio.sleep(absence_s)

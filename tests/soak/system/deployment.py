@@ -25,7 +25,15 @@ from tests.rigs import inside
 from tests.rigs.downlink import limit_downlink
 from tests.rigs.topology import allow_if
 from tests.soak.system.disk import Disk
-from tests.soak.system.history import REJOIN_S, WITNESS, Event, HealthSample, Partition, Process
+from tests.soak.system.history import (
+    REJOIN_S,
+    UNCLAIMED,
+    WITNESS,
+    Event,
+    HealthSample,
+    Partition,
+    Process,
+)
 from tests.soak.system.instances import Instances
 from tests.soak.system.pauses import Pauses, owned_by
 from tests.soak.system.plan import INSTANCES, KEEPERS, SMALL_OUTBOX
@@ -55,7 +63,8 @@ class AlarmRecorder(Delegate):
         is_running = self._process in self._deployment.nodes
         role = self._process.role
         is_other_group = role == WITNESS and loss.reason.startswith("group_dropped_")
-        if loss.is_final and is_running and role != "spy" and not is_other_group:
+        is_about_spy = role == "spy" and loss.reason != UNCLAIMED
+        if loss.is_final and is_running and not is_about_spy and not is_other_group:
             if count := self._deployment.recounts.new_count(self._process, loss):
                 self._process.losses.append((self._deployment.now(), loss.reason, count))
             self._deployment.log(f"{self._process.name} reports {loss.count} {loss.reason}")
@@ -253,7 +262,7 @@ class Deployment:
         storage = {
             "config": self.plan.config,
             "store": self.stores.get(name),
-            "state_dir": self.directory / name if "maps" in self.plan else None,
+            "state_dir": self.directory / name if self.plan.has_state_dirs else None,
         }
         seed_count = 1 if self.plan.has_hub else 3  # the hub comes first
         seeds = [seed for seed in environ["PLUMTREE_SEEDS"].split(",")[:seed_count] if seed]

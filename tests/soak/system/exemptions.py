@@ -21,7 +21,7 @@ from tests.soak.system.sites import HUB, has_path
 
 # The figures of the manual.
 REPEATED_WORK_S = 0.3  # of a crashed replica
-REPEATED_AFTER_STOP_S = 1.0  # "about half a second's worth"
+RESUMED_WITHIN_S = 300.0  # after a graceful stop
 REPEATED_AFTER_CRASH_S = 5.0
 FIFO_WAIT_S = 5.0  # for an unresponsive neighbor, before the first message of a process
 FAILURES_BEFORE_POISON = 3
@@ -29,6 +29,8 @@ ADOPTION_S = 10.0
 # Rule 4 allows 45 s instead of 15 s after a fault, and two minutes more for poison suspects.
 RECOVERY_S = 30.0
 SUSPECTS_S = 120.0
+# A message that a node received this shortly before it ended may not have been confirmed.
+UNCONFIRMED_S = 1.0
 # A simulated adoption takes only iterations of the event loop.
 TRANSFER_S = 0.01
 # A call to a keeper that was out of reach times out after 3 s, and is then made again.
@@ -151,7 +153,11 @@ def _expires_at(history, sent, outages):
 def _outages_until_expiry(history, receivers, sent, *, with_slowdowns):
     """Return the outages that held up a message, if it had expired by their end."""
     due_at, outages = events.due_at(history, sent, receivers, with_slowdowns=with_slowdowns)
-    return outages if due_at > _expires_at(history, sent, outages) else []
+    expires_at = _expires_at(history, sent, outages)
+    has_subscriber = any(each.name == "reader-2" for each in receivers)
+    if has_subscriber and not any(each.is_fault for each in outages):
+        expires_at = max(expires_at, sent.began_at + RESUMED_WITHIN_S)  # its neighbors keep it
+    return outages if due_at > expires_at else []
 
 
 @excuses("not received")
@@ -582,6 +588,38 @@ def expired_on_the_named_keeper(history, sent, at):
                 yield Event("expiry", [ARCHIVE, name], began_at, ended_at)
 
 
+@excuses("unclaimed")
+def nobody_keeps_it_any_longer(history, process, stopped, at):
+    """The stopped member has not returned in time, or the reporter has no neighbor that stays."""
+    is_overdue = stopped.stopping_at + RESUMED_WITHIN_S - SPREAD_S < at
+    has_neighbor = any(
+        each is not process
+        and each.ready_at < process.stopping_at
+        and at < each.served_until
+        and each.identity not in history.revoked
+        and has_path(history.plan, process.name, each.name)
+        and not events.is_separated(history, process, each, at)
+        for each in history.processes
+    )
+    if is_overdue or (process.stopping_at <= at and not has_neighbor):
+        kind = "long downtime" if is_overdue else "no neighbor"
+        yield Event(kind, [stopped.name, process.name], stopped.stopping_at, at)
+
+
+@excuses("not resumed")
+def started_late_without_state(history, process, sent):
+    """After a restart of all nodes, a late start without a state directory is like a first join."""
+    plan = history.plan
+    for restart in () if plan.has_state_dirs else history.cluster_restarts:
+        is_late = restart.stopped_at < sent.began_at < process.started_at
+        earlier = [each for each in history.processes_of(process.name) if each is not process]
+        is_first = not any(
+            restart.stopped_at < each.started_at < process.started_at for each in earlier
+        )
+        if is_late and is_first and not plan.has_store(process.name):
+            yield Event("no state", [process.name], restart.stopped_at, process.started_at)
+
+
 @excuses("rejection")
 def signer_is_revoked(history, process, at):
     """Nodes reject what a revoked identity has signed, and it is disconnected from them."""
@@ -675,29 +713,12 @@ def named_keeper_missed_the_result(history, first, second):
 
 
 @excuses("duplicate")
-def restart_window(history, first, second):
-    """A new process gets again what its predecessor had only just received, or not acknowledged."""
+def crash_window(history, first, second):
+    """A new process gets again what its crashed predecessor had only just received."""
     process = first.process
-    window_s = REPEATED_AFTER_STOP_S if process.crashed_at == inf else REPEATED_AFTER_CRASH_S
-    since = process.served_until - window_s - history.delay_s
-    if first.ended_at > since:
-        yield attrs.evolve(events.end_of(process), began_at=since)
-
-
-@excuses("duplicate")
-def overtook_a_backlog(history, first, second):
-    """A backlog starts at the first unstarted message, and a later one had finished.
-
-    That one had another key, or arrived first. Manual: delivery.md#restarts.
-    """
-    sent, process = first.sent, first.process
-    is_keyed = "keys" in history.plan and process.name == "reader-2"
-    arrived_at = process.arrivals.get(sent.number, inf)
-    if first in history.calls_of(process.name, sent):
-        for each in process.unstarted:
-            is_earlier = each.publisher is sent.publisher and each.position < sent.position
-            if is_earlier and (is_keyed or arrived_at < process.arrivals.get(each.number, -inf)):
-                yield attrs.evolve(events.end_of(process), began_at=each.began_at)
+    since = process.served_until - REPEATED_AFTER_CRASH_S - history.delay_s
+    if process.crashed_at < inf and first.ended_at > since:
+        yield attrs.evolve(events.crash_of(process), began_at=since)
 
 
 def _between(history, first, second):
@@ -714,45 +735,47 @@ def _faults_at_end(history, process):
             yield partition
 
 
-@excuses("duplicate")
-def stopped_before_catching_up(history, first, second):
-    """The process ended while something was missing, so the next one starts before that.
+@excuses("unmarked")
+def position_was_lost(history, first, second):
+    """A process crashed or was cut off, so nobody learned which calls had started."""
+    for process in _between(history, first, second):
+        yield from _faults_at_end(history, process)
 
-    A checkpoint limits this to the messages of the same publisher. A store's bookmark does not.
+
+@excuses("duplicate")
+def ended_before_catching_up(history, first, second):
+    """The process crashed or was cut off while something was missing, so the next starts there.
+
     Manual: failure-modes.md#restarts.
     """
-    since = first.ended_at + REPEATED_AFTER_STOP_S
+    since = first.ended_at + UNCONFIRMED_S
     for process in _between(history, first, second):
-        faults = list(_faults_at_end(history, process))
-        has_checkpoint = not (faults or history.plan.has_store(process.name))
-        may_hold_back = "fifo" in history.plan and process is first.process
-        is_short = process.served_until < process.ready_at + SPREAD_S
-        if is_short and (may_hold_back or not has_checkpoint):
-            yield attrs.evolve(events.end_of(process), began_at=process.started_at)
-        for sent in history.sent:
-            if has_checkpoint and sent.publisher.name != first.sent.publisher.name:
-                continue
-            is_missing = process.arrivals.get(sent.number, inf) > process.served_until
-            is_in_transit = sent.size >= LARGE_BYTES[0] and process.started_at < sent.began_at
-            is_awaited = sent.number in process.keyless or is_in_transit
-            if is_missing and is_awaited and sent.began_at < since:
-                yield attrs.evolve(events.end_of(process), began_at=sent.began_at)
-        for fault in faults:
-            if fault.kind != "crash" and fault.began_at < first.ended_at + REPEATED_AFTER_CRASH_S:
+        for fault in _faults_at_end(history, process):
+            is_short = process.served_until < process.ready_at + SPREAD_S
+            is_recent = fault.began_at < first.ended_at + REPEATED_AFTER_CRASH_S
+            is_awaiting = any(
+                sent.began_at < since and _is_awaited_at_end(process, sent) for sent in history.sent
+            )
+            if is_short or is_awaiting or (is_recent and fault.kind != "crash"):
                 yield fault
+
+
+def _is_awaited_at_end(process, sent):
+    is_missing = process.arrivals.get(sent.number, inf) > process.served_until
+    is_in_transit = sent.size >= LARGE_BYTES[0] and process.started_at < sent.began_at
+    return is_missing and (sent.number in process.keyless or is_in_transit)
 
 
 @excuses("duplicate")
 def ended_while_behind(history, first, second):
-    """A slow node ended before an earlier message had arrived, so the next process starts there.
+    """A slow node crashed or was cut off before an earlier message had arrived.
 
-    Without a checkpoint, it can get any message again. Manual: failure-modes.md#restarts.
+    Its next process can get any message again. Manual: failure-modes.md#restarts.
     """
     for process in _between(history, first, second):
-        has_faults = any(_faults_at_end(history, process))
-        has_checkpoint = not (has_faults or history.plan.has_store(process.name))
-        awaited = _predecessors(history, first.sent) if has_checkpoint else history.sent
-        due_by = process.served_until - REPEATED_AFTER_STOP_S
+        if not any(_faults_at_end(history, process)):
+            continue
+        due_by = process.served_until - UNCONFIRMED_S
         for slowdown in events.slowdowns_of(history, [process]):
             if slowdown.overlaps(process.served_until, process.served_until) and any(
                 slowdown.began_at <= sent.accepted_at < due_by
@@ -761,7 +784,7 @@ def ended_while_behind(history, first, second):
                     each.arrivals.get(sent.number, inf) < process.served_until
                     for each in history.processes_of(process.name)
                 )
-                for sent in awaited
+                for sent in history.sent
             ):
                 yield slowdown
 
@@ -794,7 +817,7 @@ def relayed_by_a_node_catching_up(history, first, second):
     for name in sorted({each.name for each in others}):
         outages += events.downtimes_of(history, [each for each in others if each.name == name])
     for outage in outages:
-        window_s = REPEATED_AFTER_CRASH_S if outage.is_fault else REPEATED_AFTER_STOP_S
+        window_s = REPEATED_AFTER_CRASH_S if outage.is_fault else UNCONFIRMED_S
         has_missed_it = outage.began_at < first.ended_at + window_s + history.delay_s
         if has_missed_it and outage.overlaps(
             first.process.served_until - SPREAD_S, second.started_at

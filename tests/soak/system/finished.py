@@ -1,13 +1,14 @@
-"""Rule 9: a graceful restart of the whole cluster repeats no finished job, and reports nothing.
+"""Rule 9: a graceful restart of the whole cluster repeats nothing, and loses nothing in silence.
 
-The only exemptions are for the named keeper, which does not declare the group.
+The only exemptions are for the named keeper, which does not declare the group, and for a subscriber
+without a state directory that starts late.
 """
 
 from math import inf
 
 from tests.soak.system import losses
-from tests.soak.system.exemptions import Finding, first_use
-from tests.soak.system.history import GROUP
+from tests.soak.system.exemptions import ABANDONED, EXPIRED, UNFINISHED, Finding, first_use
+from tests.soak.system.history import GROUP, UNCLAIMED
 from tests.soak.system.plan import ARCHIVE, KEEPERS
 from tests.soak.system.policies import PRIVATE_MAP
 
@@ -34,21 +35,42 @@ def check_finished(history):
 def check_pending(history):
     """The group handles each job that was published around a restart, declared or not.
 
-    With "copies", it owes only the confirmed jobs, which copies.py checks.
+    With "copies", it owes only the confirmed jobs, which copies.py checks. A publisher without a
+    store can only report the jobs that it still has when it stops.
     """
+    reports = losses.Reports(history, GROUP)
     for sent in () if "copies" in history.plan else history.sent:
         is_owed = sent.is_job and history.restarts_began_at <= sent.accepted_at < inf
         is_owed = is_owed and sent not in history.cancellations
         if is_owed and not sent.is_buggy and not losses.is_settled(history, GROUP, sent):
-            yield Finding("pending jobs survive a restart", f"{GROUP} lacks {sent}")
+            publisher = sent.publisher
+            is_unkept = publisher.stopping_at < inf and not history.plan.has_store(publisher.name)
+            if not (is_unkept and reports.has_counted(sent, ("kept_abandoned", *ABANDONED))):
+                yield Finding("pending jobs survive a restart", f"{GROUP} lacks {sent}")
+
+
+def check_missed(history):
+    """The subscriber without `on_gap` gets each message around a restart, or a node reports it."""
+    processes = history.processes_of("reader-2")
+    if "slow_readers" not in history.plan or not processes:
+        return
+    reports = losses.Reports(history, "reader-2")
+    for sent in reversed(losses.owed_to(history, "reader-2")):
+        if sent.began_at < history.restarts_began_at or history.sibling_calls.get(sent.number):
+            continue
+        use = next(
+            filter(None, (first_use("not resumed", history, p, sent) for p in processes)), None
+        )
+        if use or not reports.has_counted(sent, (*EXPIRED, *UNFINISHED, UNCLAIMED)):
+            yield Finding("losses are reported", f"reader-2 lacks {sent}", use)
 
 
 def check_alarms(history):
     """No node reports declared work as lost, or a gap unless it has another consumer."""
     for process in history.processes if "declared" in history.plan else ():
         for at, reason, count in process.losses:
-            if at < history.restarts_began_at:
-                continue
+            if at < history.restarts_began_at or reason == UNCLAIMED:
+                continue  # the latter is about another member, and losses.py checks it
             is_about_jobs = reason.startswith(losses.JOB_PREFIXES)
             # With "copies", unconfirmed jobs can be lost. Keepers report those as gaps, and the
             # other nodes as jobs. losses.py checks each such report.

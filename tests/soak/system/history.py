@@ -20,6 +20,8 @@ ALWAYS = 1_000  # more failures than there are attempts
 SPREAD_S = 5.0
 # How long after a partition has healed the nodes can still take each other for dead.
 REJOIN_S = 30.0
+# The loss reason with which a node reports what a stopped member was owed.
+UNCLAIMED = "messages_unclaimed"
 # The kinds of `Event` that rule 1 covers. Every other kind is a fault.
 ROUTINE = ("start", "stop", "stop of all replicas", "transit")
 

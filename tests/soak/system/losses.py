@@ -19,7 +19,7 @@ from tests.soak.system.exemptions import (
     uses,
     uses_for_loss,
 )
-from tests.soak.system.history import ALWAYS, GROUP, WITNESS
+from tests.soak.system.history import ALWAYS, GROUP, UNCLAIMED, WITNESS
 from tests.soak.system.plan import KEEPERS, LARGE_BYTES
 
 REJECTIONS = ("gate_refused", "messages_revoked", "tree_refused", "bundles_not_allowed")
@@ -80,6 +80,11 @@ def check_reports(history):
                     "reports are true", text, first_use("rejection", history, process, at)
                 )
                 continue
+            if reason == UNCLAIMED:
+                yield Finding(
+                    "reports are true", text, _use_for_unclaimed(history, process, at, count)
+                )
+                continue
             # A job is lost once, whatever the reason. A missing message is counted by each layer
             # that misses it, such as the tree, the reassembler and a FIFO subscription.
             known = counted[reporter, "job" if reason.startswith(JOB_PREFIXES) else reason]
@@ -92,6 +97,31 @@ def check_reports(history):
             known.update(found)
             use = next(iter(found.values())) if len(found) == count else None
             yield Finding("reports are true", f"{text}, but only {len(found)} are lost", use)
+
+
+def _use_for_unclaimed(history, process, at, count):
+    """Stopped members must lack this many messages. One counts for each of their subscribers."""
+    latest = {each.name: each for each in history.processes if each.ready_at < at}
+    for stopped in latest.values():
+        if stopped.role not in ("reader", WITNESS, "spy") or stopped.stopping_at > at:
+            continue
+        use = first_use("unclaimed", history, process, stopped, at)
+        # A bundle counts as a whole, with the messages of other topics.
+        lacking = [
+            sent
+            for sent in history.sent + history.unnumbered
+            if sent.began_at <= at and not _has_finished(history, stopped, sent, at)
+        ]
+        if use and any(sent.is_job or stopped.role != "reader" for sent in lacking):
+            count -= len(lacking) * (2 if stopped.name == "reader-2" else 1)
+            if count <= 0:
+                return use
+    return None
+
+
+def _has_finished(history, process, sent, at):
+    calls = history.calls_of(process.name, sent)
+    return any(history.is_final(call) and call.ended_at <= at for call in calls)
 
 
 def _unresolved_letters(history, process, at, counted):
@@ -282,6 +312,9 @@ class Reports:
         self._history = history
         self._processes = history.processes_of(consumer)
         losses = sorted(loss for process in self._processes for loss in process.losses)
+        for process in history.processes if consumer != GROUP else ():
+            if process not in self._processes:
+                losses += [loss for loss in process.losses if loss[1] == UNCLAIMED]
         self._losses = [list(loss) for loss in losses]
         self._kept_losses = defaultdict(list)  # by the keeper's name
         for process in history.processes if consumer == GROUP else ():
@@ -290,8 +323,12 @@ class Reports:
 
     def account_for(self, sent, found):
         reasons = {reason for use in found for reason in use.reasons}
-        if reasons.issuperset(EXPIRED) and self._is_in_gap(sent):
-            return True
+        if reasons.issuperset(EXPIRED):
+            return self._is_in_gap(sent) or self.has_counted(sent, {*reasons, UNCLAIMED})
+        return self.has_counted(sent, reasons)
+
+    def has_counted(self, sent, reasons):
+        """Whether a report with one of these reasons has a unit left, which this uses up."""
         names = keepers.keepers_of(self._history, sent)
         for loss in itertools.chain(*(self._kept_losses[name] for name in names), self._losses):
             reported_at, reason, count = loss

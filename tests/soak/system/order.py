@@ -20,7 +20,7 @@ def check_once(history):
 
 
 def check_no_duplicates(history):
-    """A node gets a message once, and an acknowledged message never returns."""
+    """A node finishes a message once. With manual acks, that means that it acknowledges it."""
     for consumer in history.consumers():
         if consumer == GROUP:
             continue
@@ -32,9 +32,26 @@ def check_no_duplicates(history):
                         yield Finding("no duplicates", text)
                 elif first.acked_at < second.process.started_at:
                     yield Finding("acks last", text)
-                elif history.is_final(first):
+                elif history.is_final(first) and not _is_ack_cut_off(history, first, second):
                     use = first_use("duplicate", history, first, second)
                     yield Finding("no duplicates", text, use)
+
+
+def _is_ack_cut_off(history, first, second):
+    """Whether a stop came between a call and its acknowledgment, which leaves it unfinished."""
+    has_acks = "acks" in history.plan and first.process.role == "reader"
+    return has_acks and second.is_redelivered and first.process.stopping_at <= first.ended_at
+
+
+def check_redelivered(history):
+    """A subscriber's call that a graceful stop has cut off is marked in the next process."""
+    for calls in history.calls["reader-2"].values():
+        for first, second in itertools.pairwise(calls):
+            is_resumed = first.process is not second.process and not history.is_final(first)
+            if is_resumed and not second.is_redelivered:
+                text = f"{first.sent} ran as {first} and as {second}"
+                use = first_use("unmarked", history, first, second)
+                yield Finding("cut-off calls are marked", text, use)
 
 
 def check_exclusion(history):

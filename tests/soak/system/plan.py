@@ -120,6 +120,7 @@ FEATURES = {
         needs=("private",),
         excludes=("sites", "groups", "many_nodes"),  # replicas need links to each other
     ),
+    "state_dirs": Feature(0.5, "a state directory on every node"),
 }
 # These are drawn last, and only for seeds that have a group. Each follows those that it needs.
 DURABLE_FEATURES = {
@@ -213,6 +214,11 @@ READER_FEATURES = {
         "after the faults, the readers restart gracefully with a backlog",
         excludes=("outages", "old_backlog"),  # a cache that is shorter than a stop; no readers
     ),
+    "releases": Feature(
+        0.7,
+        "after the faults, several services restart gracefully, together or in any order",
+        excludes=("outages", "old_backlog", "copies"),  # as above; keepers must confirm each job
+    ),
 }
 # So do these.
 JOB_FEATURES = {
@@ -279,6 +285,10 @@ class Plan:
     def has_default_group(self):
         """Whether the replicas pass neither `durable=` nor `keepers=`."""
         return "durable" in self and "explicit" not in self and not self.keeper_names
+
+    @property
+    def has_state_dirs(self):
+        return "state_dirs" in self or "maps" in self
 
     @property
     def has_spy(self):

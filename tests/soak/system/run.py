@@ -24,6 +24,7 @@ from tests.soak.system.maps import maps_of
 from tests.soak.system.overload import Overload
 from tests.soak.system.pending_jobs import Canceler
 from tests.soak.system.plan import SLOW_BYSTANDER, Plan
+from tests.soak.system.releases import Releases
 from tests.soak.system.replacements import Replacements
 from tests.soak.system.secrecy import Secrecy
 from tests.soak.system.sites import HUB
@@ -71,6 +72,7 @@ class System:
         self.faults = Faults(self.deployment, self.workload, self.secrecy)
         self.blackouts = Blackouts(self.deployment, self.workload)
         self.backlogs = Backlogs(self.deployment, self.workload, self.faults)
+        self.releases = Releases(self.deployment, self.workload, self.blackouts)
         self.overload = Overload(self.deployment, self.workload)
         self.breakdowns = Breakdowns(self.deployment, self.workload)
         self.operator = Operator(self.deployment)
@@ -211,6 +213,8 @@ async def random_script(system):
         await system.hung_disks.outlast_caches()
     if "slow_readers" in plan:
         await system.backlogs.inject()
+    if "releases" in plan:
+        await system.releases.inject()
     for fault in network_faults:
         fault.heal()
     if "scale_to_zero" in plan:

@@ -384,6 +384,12 @@ async def slow_readers(system):
     await system.backlogs.inject()
 
 
+@scenario("releases", publishers=1, replicas=0)
+async def release(system):
+    """The publisher and the readers restart gracefully, and only the witness keeps running."""
+    await system.releases.release(["api", "reader"], 3.0)
+
+
 # --- a change of replicas keeps each key's order --------------------------------------------------
 
 
