@@ -135,7 +135,7 @@ class ResumeFile(Feature):
         self._is_owed_outage = is_owed and self._is_name_stable
         is_recent = 0 <= wall_ms() - self._stopped_ms < 1000 * self._max_outage_s
         if self._is_owed_outage and self._stopped_ms and is_recent:
-            self._driver.streams.resume_after(self._stopped_ms)
+            self._driver.restarts.resume_after(self._stopped_ms)
 
     @override
     def due_ticks(self) -> Iterator[Tick]:
