@@ -1,0 +1,61 @@
+"""A message that is missing at a graceful stop repeats none of the later ones."""
+
+import asyncio
+
+import pytest
+
+from plumtree_quic.testing import cluster
+from tests.pubsub.test_graceful import CONFIG, SETTLE_S, Reader, publish_large_then_small, readers
+from tests.rigs.private import virtual
+
+pytestmark = pytest.mark.slow
+
+
+@readers
+@virtual
+async def test_large_message_of_a_crashed_publisher_repeats_nothing(is_iterator):
+    received = []
+
+    async def handle(message):
+        received.append(message.payload)
+
+    async def iterate(messages):
+        async for message in messages:
+            await handle(message)
+
+    async with cluster(2, config=CONFIG) as net, asyncio.TaskGroup() as tasks:
+
+        async def run_reader():
+            reader = net.node("r")
+            if not is_iterator:
+                reader.subscriber("news", handle)
+            await reader.start()
+            if is_iterator:
+                tasks.create_task(iterate(reader.subscribe("news")))
+            await asyncio.sleep(3)
+            return reader
+
+        net.delay(0.05, net[1])
+        reader = await run_reader()
+        sending = await publish_large_then_small(net[1])
+        net.crash(net[1])
+        await asyncio.gather(sending, return_exceptions=True)
+        await asyncio.sleep(10)
+        for _ in range(2):
+            await reader.leave()
+            await reader.shutdown()
+            reader = await run_reader()
+        await reader.shutdown()
+    assert received == [b"small"]
+
+
+@virtual
+async def test_iterator_gets_nothing_once_its_node_has_stated_its_position():
+    async with cluster(2, config=CONFIG) as net:
+        reader = await Reader(net, is_iterator=True).start(settle_s=3)
+        await reader.node.leave()
+        await net[0].broadcast(b"late", "news")
+        await asyncio.sleep(0.5)
+        await reader.node.shutdown()
+        await reader.start(settle_s=SETTLE_S)
+        assert (reader.received, reader.alarms) == ([b"late"], [])
