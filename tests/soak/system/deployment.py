@@ -91,6 +91,7 @@ class Deployment:
 
     Attributes:
         has_started: whether the initial nodes are ready.
+        is_releasing: whether several services are restarting together; see releases.py.
         is_up: cleared while all nodes are down, so that no task of the rig needs to poll.
         nodes: the node of each process that has not ended.
         lost_stores: the disks that keepers have lost.
@@ -107,6 +108,7 @@ class Deployment:
         self.directory = directory
         self.policies = Policies(history, directory)
         self.has_started = False
+        self.is_releasing = False
         self.is_up = asyncio.Event()
         self.is_up.set()
         self.nodes = {}

@@ -61,7 +61,9 @@ class PublicMap:
     def _open(self, process, node):
         self._maps[process] = node.shared_map(self.name)
         is_only_source = self._has_readers and self._is_writer(process)
-        may_roll_back = not is_only_source and not self._deployment.plan.is_graceful
+        # A release can stop every copy, and old files on all of them would lose any write.
+        is_routine = self._deployment.plan.is_graceful or self._deployment.is_releasing
+        may_roll_back = not is_only_source and not is_routine
         if process.name in self._old_files and may_roll_back and self._rng.random() < 0.7:
             self._deployment.log(f"{process.name} gets an old file of {self.name}")
             saved_at, data = self._old_files[process.name]

@@ -42,6 +42,7 @@ class Releases:
         deployment, rng = self._deployment, self._rng
         processes = [each for role in roles for each in self._processes_of(role)]
         self._history.counts["releases"] += 1
+        deployment.is_releasing = True
         deployment.log(f"a release of {', '.join(roles)} begins")
         await self._publish(5)
         if "reader" in roles and rng.random() < 0.5:
@@ -61,6 +62,7 @@ class Releases:
         if blackout is not None:
             blackout.ended_at = deployment.now()
         await asyncio.sleep(SPREAD_S)
+        deployment.is_releasing = False
 
     def _processes_of(self, role):
         """Return a service's processes. One replica stays, unless the group can do without any."""
