@@ -176,6 +176,7 @@ class Ordering:
             subscription.awaits_key((origin, epoch))
             or chunks.is_receiving(origin, epoch, now)
             or self._streams.expects_more((origin, epoch), None, now)
+            or self._streams.is_offered((origin, epoch), None)
             for epoch in self._streams.epochs_of(origin)
         )
 

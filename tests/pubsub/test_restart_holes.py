@@ -4,7 +4,10 @@ import asyncio
 
 import pytest
 
+from plumtree_quic.driver.streams import Streams
+from plumtree_quic.resume.undelivered import HOLD_GRACE_S
 from plumtree_quic.testing import cluster
+from tests.pubsub.test_checkpoints import withhold_message
 from tests.pubsub.test_graceful import CONFIG, SETTLE_S, Reader, publish_large_then_small, readers
 from tests.rigs.private import virtual
 
@@ -59,3 +62,19 @@ async def test_iterator_gets_nothing_once_its_node_has_stated_its_position():
         await reader.node.shutdown()
         await reader.start(settle_s=SETTLE_S)
         assert (reader.received, reader.alarms) == ([b"late"], [])
+
+
+@virtual
+async def test_fifo_subscriber_hands_over_a_gap_that_a_peer_only_offers(monkeypatch):
+    async with cluster(2, config=CONFIG) as net:
+        reader = await Reader(net).start(settle_s=3)
+        withhold_message(reader.node, net[0], 2)
+        for payload in (b"1", b"2", b"3"):
+            await net[0].broadcast(payload, "news")
+            await asyncio.sleep(0.1)
+        await asyncio.sleep(HOLD_GRACE_S + 1)
+        with monkeypatch.context() as patch:  # as on a slow link, where the request has to wait
+            patch.setattr(Streams, "expects_more", lambda *_: False)
+            await reader.leave()
+        await reader.start(settle_s=SETTLE_S)
+        assert (reader.received, reader.alarms) == ([b"1", b"2", b"3"], [])
