@@ -472,7 +472,7 @@ class Workload:
             options["order"] = "fifo"
         else:
             options["on_gap"] = lambda: process.on_gap_times.append(self._now())
-        self._deployment.spawn(self._read(process, node.subscribe(ORDERS, **options)))
+        self._deployment.spawn(self._read(process, node, node.subscribe(ORDERS, **options)))
 
     def _begin(self, process, message):
         sent = self._history.sent_of(message)
@@ -498,7 +498,7 @@ class Workload:
                 if call.process.crashed_at == inf:
                     call.acked_at = self._now()
 
-    async def _read(self, process, subscription):
+    async def _read(self, process, node, subscription):
         async for item in subscription:
             if process.crashed_at < inf:
                 return
@@ -511,8 +511,9 @@ class Workload:
             await self._acknowledge(call, item)
             if process.name in self.slow_readers:
                 await asyncio.sleep(self.slow_readers[process.name])
-                if process.closed_at < inf:
-                    return  # the rest stays readable, but a real process would have exited
+                if inside.driver(node).core.leaving:
+                    await node.wait_closed()
+                    return  # the rest stays readable, but belongs to the next process
 
     async def _keep_up(self, process, message):
         sent, now = self._history.sent_of(message), self._now()
