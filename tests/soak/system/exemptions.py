@@ -721,6 +721,16 @@ def crash_window(history, first, second):
         yield attrs.evolve(events.crash_of(process), began_at=since)
 
 
+@excuses("duplicate")
+def read_after_the_leave(history, first, second):
+    """An iterator stays readable after its node has handed its buffer to the next process.
+
+    Manual: delivery.md#restarts.
+    """
+    if first.is_after_leave:
+        yield events.end_of(first.process)
+
+
 def _between(history, first, second):
     """Return a node's processes, from that of one call to the one before that of the other."""
     receivers = history.processes_of(first.process.name)
