@@ -6,7 +6,7 @@ import pytest
 
 from plumtree_quic import Gap
 from tests.soak.system import exemptions
-from tests.soak.system.history import ClusterRestart, Confirmation, HealthSample
+from tests.soak.system.history import ClusterRestart, Confirmation, Event, HealthSample
 from tests.soak.system.plan import KEEPERS
 from tests.soak.test_checks import Story, confirm, violated_by_restart
 
@@ -108,24 +108,47 @@ def test_only_an_iterator_skips_cached_messages_after_a_long_downtime(
     assert story.violated == ([] if is_excused else ["no loss"])
 
 
+@pytest.mark.parametrize("is_after_leave", [False, True])
+def test_iterator_repeats_only_what_it_reads_after_its_node_has_left(is_after_leave):
+    story = Story("", "reader-1")
+    sent = story.publish(1.0)
+    story.call("reader-1", sent, 8.2, is_after_leave=is_after_leave)
+    story.processes["reader-1"] = story.end("reader-1", 8.0, is_graceful=True, back_at=10.0)
+    story.call("reader-1", sent, 10.0)
+    assert story.violated == ([] if is_after_leave else ["no duplicates"])
+
+
+def test_keyed_subscriber_does_not_repeat_what_has_overtaken_its_backlog():
+    story = Story("keys", "reader-2")
+    left, finished = story.publish(1.0), story.publish(2.0)
+    story.call("reader-2", finished, 2.0)
+    story["reader-2"].unstarted = [left]
+    story.processes["reader-2"] = story.end("reader-2", 8.0, is_graceful=True, back_at=10.0)
+    story.call("reader-2", left, 10.0)
+    assert story.violated == []
+    story.call("reader-2", finished, 11.0)
+    assert story.violated == ["no duplicates"]
+
+
 @pytest.mark.parametrize(
-    ("features", "left", "is_excused"),
+    ("features", "published_at", "is_reported", "is_excused"),
     [
-        ("keys", (1.0, "api-1"), True),
-        ("", (1.0, "api-1"), False),
-        ("keys", (1.0, "api-2"), False),
-        ("keys", (3.0, "api-1"), False),
+        ("", 15.0, False, True),
+        ("state_dirs", 15.0, False, False),
+        ("state_dirs", 15.0, True, True),
+        ("", 10.5, False, False),
+        ("", 25.0, False, False),
     ],
 )
-def test_keyed_subscriber_repeats_only_what_follows_its_backlog(features, left, is_excused):
-    story = Story(features, "reader-2")
-    sent = {each: story.publish(*each) for each in sorted([left, (2.0, "api-1")])}
-    story.call("reader-2", sent[2.0, "api-1"], 2.0)
-    story["reader-2"].unstarted = [sent[left]]
-    story.processes["reader-2"] = story.end("reader-2", 8.0, is_graceful=True, back_at=10.0)
-    for at, each in enumerate(sent.values(), 10):
-        story.call("reader-2", each, at)
-    assert story.violated == ([] if is_excused else ["no duplicates"])
+def test_restart_of_all_nodes_loses_in_silence_only_if_a_subscriber_is_late_without_state(
+    features, published_at, is_reported, is_excused
+):
+    story = Story(f"slow_readers {features}", "reader-2")
+    restart_everything(story, api_1=12.0, reader_2=20.0)
+    story.publish(published_at)
+    if is_reported:
+        story["reader-2"].losses.append((30.0, "tree_ids_missed", 1))
+    assert ("losses are reported" not in violated_by_restart(story)) == is_excused
 
 
 def test_late_store_excuses_no_missing_message():
@@ -185,16 +208,14 @@ def test_recorded_job_repeats_only_if_the_named_keeper_missed_its_result(
 @pytest.mark.parametrize(
     ("slowdown", "missing", "is_graceful", "is_excused"),
     [
-        (("reader-1", 2.0, 30.0), (3.0, "api-1"), True, True),
+        (("reader-1", 2.0, 30.0), (3.0, "api-1"), True, False),
         (("reader-1", 2.0, 30.0), (3.0, "api-2"), False, True),
-        (("reader-1", 2.0, 30.0), (3.0, "api-2"), True, False),
-        (("reader-1", 2.0, 30.0), (5.0, "api-1"), True, False),
         (("reader-1", 2.0, 30.0), None, False, False),
-        (("reader-1", 2.0, 12.0), (3.0, "api-1"), True, False),
-        (("api-2", 2.0, 30.0), (3.0, "api-1"), True, False),
+        (("reader-1", 2.0, 12.0), (3.0, "api-1"), False, False),
+        (("api-2", 2.0, 30.0), (3.0, "api-1"), False, False),
     ],
 )
-def test_slow_reader_repeats_only_if_it_ended_before_it_had_caught_up(
+def test_slow_reader_repeats_only_if_it_crashed_before_it_had_caught_up(
     slowdown, missing, is_graceful, is_excused
 ):
     story = Story("", "reader-1")
@@ -252,19 +273,19 @@ def test_accepted_by_says_that_a_job_was_dropped_only_if_it_has_failed(
 
 
 @pytest.mark.parametrize(
-    ("publisher", "is_keyless", "is_excused"),
-    [("api-1", True, True), ("api-1", False, False), ("api-2", True, False)],
+    ("is_graceful", "is_keyless", "is_excused"),
+    [(False, True, True), (False, False, False), (True, True, False)],
 )
-def test_restart_repeats_what_follows_a_keyless_message_from_before_the_process(
-    publisher, is_keyless, is_excused
+def test_only_a_crash_repeats_what_follows_a_keyless_message_from_before_the_process(
+    is_graceful, is_keyless, is_excused
 ):
     story = Story("private", "reader-1")
     story["reader-1"].started_at = story["reader-1"].ready_at = 5.0
-    awaited = story.publish(1.0, publisher)
+    awaited = story.publish(1.0)
     sent = story.publish(2.0)
     story.call("reader-1", sent, 6.0)
     story["reader-1"].keyless = {awaited.number} if is_keyless else set()
-    story.processes["reader-1"] = story.end("reader-1", 20.0, is_graceful=True, back_at=25.0)
+    story.processes["reader-1"] = story.end("reader-1", 20.0, is_graceful=is_graceful, back_at=25.0)
     story.call("reader-1", sent, 26.0)
     assert ("no duplicates" not in story.violated) == is_excused
 
@@ -305,3 +326,19 @@ def test_publisher_stays_degraded_only_for_five_minutes_after_an_unconfirmed_cal
         story.history.kept_by[sent] = Confirmation(sent, 10.0, outcome, True, ended_at=at)
     sample = HealthSample(story[name], sampled_at, (reason,))
     assert any(exemptions.last_jobs_were_unconfirmed(story.history, sample, reason)) == is_excused
+
+
+@pytest.mark.parametrize(
+    ("reader_denied_at", "writer_denied_at", "is_excused"),
+    [(5.0, 50.0, True), (5.0, 5.0, False), (None, 50.0, False)],
+)
+def test_map_entry_is_refused_for_good_only_by_a_writer_that_is_denied_itself(
+    reader_denied_at, writer_denied_at, is_excused
+):
+    story = Story("private_maps own_policies", "reader-1", "reader-2")
+    for name, at in (("reader-2", reader_denied_at), ("reader-1", writer_denied_at)):
+        if at is not None:
+            story.history.denials[name, "rates"].append(Event("denial", [name], at - 1, at + 1))
+    reason = "map 'rates' was refused entries whose authors did not let this node read them"
+    story.history.health.append(HealthSample(story["reader-2"], 50.0, (reason,)))
+    assert ("health returns" not in story.violated) == is_excused

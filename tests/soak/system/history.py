@@ -20,6 +20,8 @@ ALWAYS = 1_000  # more failures than there are attempts
 SPREAD_S = 5.0
 # How long after a partition has healed the nodes can still take each other for dead.
 REJOIN_S = 30.0
+# The loss reason with which a node reports what a stopped member was owed.
+UNCLAIMED = "messages_unclaimed"
 # The kinds of `Event` that rule 1 covers. Every other kind is a fault.
 ROUTINE = ("start", "stop", "stop of all replicas", "transit")
 
@@ -184,6 +186,7 @@ class Call:
 
     Attributes:
         is_broken: whether it failed because its replica was broken.
+        is_after_leave: whether an iterator read it after its node had announced its leave.
         released_at: when its replica gave up the job's slot, and left the next attempt to any.
     """
 
@@ -196,6 +199,7 @@ class Call:
     is_redelivered: bool = False
     acked_at: float = inf
     is_broken: bool = False
+    is_after_leave: bool = False
     released_at: float = inf
     index: int = attrs.field(factory=itertools.count().__next__)  # orders simultaneous calls
 

@@ -472,7 +472,7 @@ class Workload:
             options["order"] = "fifo"
         else:
             options["on_gap"] = lambda: process.on_gap_times.append(self._now())
-        self._deployment.spawn(self._read(process, node.subscribe(ORDERS, **options)))
+        self._deployment.spawn(self._read(process, node, node.subscribe(ORDERS, **options)))
 
     def _begin(self, process, message):
         sent = self._history.sent_of(message)
@@ -498,7 +498,7 @@ class Workload:
                 if call.process.crashed_at == inf:
                     call.acked_at = self._now()
 
-    async def _read(self, process, subscription):
+    async def _read(self, process, node, subscription):
         async for item in subscription:
             if process.crashed_at < inf:
                 return
@@ -507,6 +507,7 @@ class Workload:
                 self._deployment.log(f"{process.name} gets {item}")
                 continue
             call = self._begin(process, item)
+            call.is_after_leave = inside.driver(node).core.leaving
             self._end(call, "ok")
             await self._acknowledge(call, item)
             if process.name in self.slow_readers:
