@@ -30,7 +30,7 @@ from plumtree_quic.pubsub.subscription import (
     reordered_messages,
 )
 from plumtree_quic.resume.position import Position
-from plumtree_quic.resume.readers import Ranges, Reader, Readers, entries_of
+from plumtree_quic.resume.readers import Ranges, Reader, Readers, Reread, entries_of
 from plumtree_quic.store.contract import StreamKey
 
 # An iterator that has closed this shortly before the stop resumes in the next process.
@@ -176,6 +176,11 @@ class Backlogs:
             if each.stream in outstanding
             for span in outstanding[each.stream].within(each.first, each.last)
         ]
+        reread = subscription.restriction
+        if isinstance(reread, Reread) and end < reread.end:
+            # The rest of that part of the store has finished messages too.
+            missing += entries_of(reread.remaining)
+            end = reread.end
         return _Closed(
             reader=reader,
             buffer=buffer_of(subscription),
@@ -264,14 +269,14 @@ class Backlogs:
         reader = self._readers.get(subscription)
         return reader is not None and reader.can_resume
 
-    def note_end(self, subscription: AnySubscription, offset: int) -> None:
+    def note_end(self, subscription: AnySubscription, offset: int, held: list[Message]) -> None:
         """Note the store offset at which a subscriber is about to close, if it can resume.
 
         What it holds back must not run ahead of the messages that only the next process will get.
         """
         if (reader := self._readers.get(subscription)) is not None and reader.can_resume:
             closed = self._closed[subscription] = self._close(subscription, reader, offset)
-            closed.unstarted = reordered_messages(subscription, remove=True)
+            closed.unstarted = held + reordered_messages(subscription, remove=True)
 
     def take(
         self,

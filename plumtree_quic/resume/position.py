@@ -16,6 +16,7 @@ from math import inf
 
 import attrs
 
+from plumtree_quic.api.message import Message
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.absences import Unread
@@ -53,24 +54,30 @@ class Position:
             self._note_held_up()
 
     def take(
-        self, on_end: Callable[[AnySubscription, int], None] | None, *, can_rewind: bool
+        self,
+        on_end: Callable[[AnySubscription, int, list[Message]], None] | None,
+        *,
+        can_rewind: bool,
     ) -> None:
         """Take the position. Close the subscribers next, without yielding.
 
         Args:
-            on_end: called with each subscriber's subscription, and its store offset.
+            on_end: called with each subscriber's subscription, store offset and held messages.
             can_rewind: whether the next process can get the messages that are held back.
         """
         delivery = self._delivery
         with_own_start = self._subscribers.with_own_start()
 
         def next_offset_of(subscription: AnySubscription) -> int:
+            held: list[Message] = []
             if can_rewind and subscription not in with_own_start:
-                offset = self.undelivered.suspend(subscription)
+                reader = self._resumption.readers.get(subscription)
+                has_backlog = on_end is not None and reader is not None and reader.can_resume
+                offset = self.undelivered.suspend(subscription, held if has_backlog else None)
             else:
                 offset = delivery.next_offset_of(subscription)
             if on_end is not None:
-                on_end(subscription, offset)
+                on_end(subscription, offset, held)
             return offset
 
         self._note_held_up()

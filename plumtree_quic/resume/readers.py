@@ -11,7 +11,7 @@ from plumtree_quic import structs
 from plumtree_quic.api.message import Message
 from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.config.patterns import Topic
-from plumtree_quic.intervals import Intervals
+from plumtree_quic.intervals import Intervals, to_ranges
 from plumtree_quic.messages.absences import (
     MAX_ABSENCE_TOPICS,
     MAX_ABSENCE_TOPICS_BYTES,
@@ -194,10 +194,25 @@ class Refetched(_Restriction):
 
 @structs.frozen
 class Reread(_Restriction):
-    """For a subscription that reads the store offsets `start` to `end` again."""
+    """For a subscription that reads the store offsets `start` to `end` again.
+
+    Attributes:
+        remaining: the part of `claimed` that it has yet to get.
+    """
 
     start: int
     end: int
+    remaining: Ranges = attrs.Factory(
+        lambda self: to_ranges(entries_of(self.claimed)), takes_self=True
+    )
+
+    def select(self, stored: StoredBundle, messages: Sequence[Message]) -> Sequence[Message]:
+        """See `_Restriction`."""
+        bundle = stored.bundle
+        if seqs := self.remaining.get((bundle.origin, bundle.epoch)):
+            for each in messages:
+                seqs.remove(each.seq, bundle.chunk_range[1] if bundle.is_chunk else each.seq)
+        return super().select(stored, messages)
 
     def _is_reserved(self, stored: StoredBundle) -> bool:
         return self.start < stored.next_at <= self.end

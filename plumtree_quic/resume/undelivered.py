@@ -14,7 +14,8 @@ from math import inf
 
 import attrs
 
-from plumtree_quic.ids import MemberKey
+from plumtree_quic.api.message import Message
+from plumtree_quic.ids import MemberKey, member_key
 from plumtree_quic.pubsub.delivery import Delivery
 from plumtree_quic.pubsub.fifo import HeldRange
 from plumtree_quic.pubsub.subscription import (
@@ -22,6 +23,7 @@ from plumtree_quic.pubsub.subscription import (
     OrderedSubscription,
     discard_held,
     feeds_group,
+    held_messages,
 )
 
 # Reordering and a publisher's restart can hold a message back for this long with nothing missing.
@@ -42,15 +44,23 @@ class Undelivered:
     # Peers will not resend what these hold back, even if their gaps are repaired after the leave.
     _not_handed_over: set[tuple[OrderedSubscription, MemberKey]] = attrs.field(factory=set)
 
-    def suspend(self, subscription: AnySubscription) -> int:
-        """Discard what a subscription can get again. Return the offset at which to resume."""
+    def suspend(self, subscription: AnySubscription, backlog: list[Message] | None = None) -> int:
+        """Discard what a subscription can get again. Return the offset at which to resume.
+
+        With a store, held messages go to `backlog` if it is given, so that they rewind no others.
+        """
         delivery = self._delivery
         offsets = [delivery.next_offset_of(subscription), *delivery.keyless_offsets(subscription)]
         held = self._resumable(subscription)
         if held and isinstance(subscription, OrderedSubscription):
             self._since = min(self._since, *(each.arrived_at for each in held))
-            offsets += [each.offset for each in held]
-            discard_held(subscription, dict.fromkeys(each.origin for each in held))
+            origins = dict.fromkeys(each.origin for each in held)
+            if backlog is None or not self._has_store:
+                offsets += [each.offset for each in held]
+            else:
+                messages = held_messages(subscription)
+                backlog += [each for each in messages if member_key(each.origin) in origins]
+            discard_held(subscription, origins)
             self._suspended_count += 1
         return min(filter(None, offsets))
 

@@ -1,0 +1,74 @@
+"""A subscriber that resumes from its node's store repeats no finished message."""
+
+import asyncio
+
+import pytest
+
+from plumtree_quic import MemoryStore
+from plumtree_quic.testing import cluster
+from tests.pubsub.test_checkpoints import withhold_message
+from tests.rigs.private import virtual
+
+pytestmark = pytest.mark.slow
+
+
+async def start(net, store, handle, **options):
+    node = net.node("r", store=store)
+    node.subscriber("news", handle, **options)
+    await node.start()
+    await node.ready()
+    return node
+
+
+async def stop(node):
+    await node.leave()
+    await node.shutdown()
+
+
+@virtual
+async def test_held_back_message_rewinds_no_other_publisher():
+    store, finished = MemoryStore(), []
+
+    async def handle(message):
+        finished.append(message.payload)
+
+    async with cluster(2) as net:
+        reader = await start(net, store, handle, order="fifo")
+        await asyncio.sleep(3)
+        withhold_message(reader, net[0], 1)
+        for publisher, payload in ((net[0], b"1"), (net[0], b"2"), (net[1], b"other")):
+            await publisher.broadcast(payload, "news")
+            await asyncio.sleep(0.2)
+        await stop(reader)
+        await start(net, store, handle, order="fifo")
+        await asyncio.sleep(10)
+    assert finished == [b"other", b"1", b"2"]
+
+
+@virtual
+async def test_stop_in_the_middle_of_a_stored_backlog_repeats_nothing(monkeypatch):
+    store, finished = MemoryStore(), []
+    is_slow = True
+
+    async def handle(message):
+        await asyncio.sleep(2 if is_slow and message.payload != b"quick" else 0)
+        finished.append(message.payload)
+
+    def key(message):
+        return str(message.payload == b"quick")
+
+    sent = [*(b"%d" % number for number in range(20)), b"quick", b"last"]
+    async with cluster(2) as net:
+        reader = await start(net, store, handle, key=key, concurrency=2)
+        await asyncio.sleep(3)
+        for payload in sent:
+            await net[0].broadcast(payload, "news")
+            await asyncio.sleep(0.01)
+        await stop(reader)
+        with monkeypatch.context() as patch:  # the disk does not answer before the next stop
+            patch.setattr(MemoryStore, "read_from", lambda *_: None)
+            await stop(await start(net, store, handle))
+        is_slow = False
+        await start(net, store, handle)
+        await asyncio.sleep(10)
+    assert sorted(finished) == sorted(sent)
