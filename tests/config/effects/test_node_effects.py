@@ -27,8 +27,7 @@ def pair(pki, settings_a, settings_b):
 async def built(pki, payloads, **settings):
     """Broadcast `payloads` in one loop iteration; return the number and total size of bundles."""
     async with node(pki, "a", **settings) as a:
-        for payload in payloads:
-            await a.broadcast(payload)
+        await a.broadcast_many(payloads)
         await a.drain()
         stats = a.stats()
         return stats["bundles_built"], stats["bundle_bytes_built"]
