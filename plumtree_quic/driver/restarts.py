@@ -230,6 +230,7 @@ class Restarts:
         """See `Handover.has_old_neighbor`."""
         return self._driver.core.broadcasts.handover.has_old_neighbor
 
-    def pop_stranded(self) -> list[Unclaimed]:
+    def pop_stranded(self, *, is_durable: bool) -> list[Unclaimed]:
         """Return and count what no running node keeps for the stopped members."""
-        return self._count(self._driver.core.broadcasts.handover.stranded(self._driver.loop.time()))
+        handover = self._driver.core.broadcasts.handover
+        return self._count(handover.stranded(self._driver.loop.time(), is_durable=is_durable))

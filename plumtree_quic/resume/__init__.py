@@ -13,7 +13,7 @@ A stopping node has one position
   Each subscription adds its backlog                  backlogs.py            collect
   A store keeps both                                  stopping.py            save
   Without a store on disk, the neighbors get them     stopping.py            send
-One running node answers for a backlog
+One running node is responsible for a backlog
   Caches keep what is owed beyond their TTL           join/custody.py        sponsors
   A leaving node asks until a neighbor accepts        join/handover.py       finish
   One that has begun to do so accepts nothing         join/custody.py        on_keep

@@ -40,6 +40,8 @@ MAX_CLOSED_BYTES = 64 << 20
 # A message on which this many stops have interrupted a subscriber is given up, so that a call that
 # never ends cannot block the messages behind it for good.
 MAX_STOPS = 3
+# So is one that has already been redelivered, and has then been unfinished for this long.
+MAX_REDELIVERED_S = 60.0
 # The messages in further ranges of `Backlog.received` are repeated.
 MAX_RECEIVED_RANGES = 64
 
@@ -57,7 +59,7 @@ class Unfinished:
         taken: the last message of each stream that has left the subscription's buffer.
         started, received: see `Backlog`.
         is_transient: whether it lasts only for `message_cache_ttl`.
-        given_up: the messages that it leaves out, because they have reached MAX_STOPS.
+        given_up: the messages that it leaves out, because they keep being interrupted.
         reads: the store reads in progress, which lower `start`.
         is_evicted: whether the store has already evicted the oldest messages.
     """
@@ -330,8 +332,9 @@ class Backlogs:
         given_up: list[Message] = []
         for message in closed.started() if closed.started else ():
             key = (_stream_of(message), message.seq)
+            is_hung = key in stops and time.monotonic() - message.received_at > MAX_REDELIVERED_S
             stops[key] = stops.get(key, 0) + 1
-            (taken if stops[key] < MAX_STOPS else given_up).append(message)
+            (given_up if is_hung or stops[key] >= MAX_STOPS else taken).append(message)
         messages = [*taken, *closed.buffer.messages()]
         unread = self._to_ranges(messages, closed.missing)
         count = sum(each.received_at < closed.counted_until for each in messages)

@@ -61,7 +61,7 @@ def _overlap(seqs: Intervals | None, ranges: Sequence[Range]) -> list[Range]:
     return [part for span in ranges for part in seqs.within(*span)] if seqs else []
 
 
-def _is_heir(reader: Reader, absence: Absence) -> bool:
+def _can_inherit(reader: Reader, absence: Absence) -> bool:
     return reader.is_owed_outage and set(absence.topics).issuperset(topics_of([reader]))
 
 
@@ -218,7 +218,7 @@ class Resumption(Feature):
         assert absence is not None
         if absence.purpose is Purpose.OFFER or not self._is_name_stable:
             is_recent = absence.age_ms < 1000 * self._delivery.restarts.claim_window_s
-            return is_recent and _is_heir(reader, absence)
+            return is_recent and _can_inherit(reader, absence)
         if not reader.is_registered or reader.is_builtin:
             return False
         subscriber = reader.options.subscriber
@@ -261,7 +261,7 @@ class Resumption(Feature):
 
     def may_inherit(self, absence: Absence) -> bool:
         """See `Successor`."""
-        return any(_is_heir(reader, absence) for _, reader in self.readers)
+        return any(_can_inherit(reader, absence) for _, reader in self.readers)
 
     def on_returned(self, absence: Absence) -> Ranges:
         """See `Successor`."""

@@ -29,7 +29,7 @@ from plumtree_quic.messages.absences import (
 from plumtree_quic.pubsub.catchup import PAGE_BYTES
 from plumtree_quic.pubsub.delivery import Delivery
 from plumtree_quic.pubsub.subscribers import Subscribers
-from plumtree_quic.resume.backlogs import MAX_STOPS, Backlogs, Unfinished
+from plumtree_quic.resume.backlogs import Backlogs, Unfinished
 from plumtree_quic.resume.bookmark import set_bookmark
 from plumtree_quic.resume.position import Position
 from plumtree_quic.resume.readers import entries_of, topics_of
@@ -151,14 +151,13 @@ class Stopping(Feature):
         self.position.note_undelivered()
         first_missed = self.position.first_missed()
         readers = [reader for _, reader in self._resumption.readers]
+        # A store on disk has the backlogs, but the peers must keep what is published from now on.
+        backlogs = [] if self._is_durable else self._fetchable_backlogs(first_missed)
+        owed = [each for each in readers if each.is_owed_outage]
         if self._is_durable:
-            # The store has the backlogs, but the peers must keep what is published from now on.
-            backlogs = []
-            readers = [each for each in readers if each.is_registered and not each.is_builtin]
-        else:
-            backlogs = self._fetchable_backlogs(first_missed)
-            readers = [each for each in readers if each.is_owed_outage]
-        topics = topics_of(readers)
+            named = (each for each in readers if each.options.name)
+            owed += [each for each in named if not (each.is_group or each.reloads_after_gaps)]
+        topics = topics_of(owed)
         if self._restarts.send_absence(first_missed, backlogs, topics, is_durable=self._is_durable):
             self._sent_count = sum(each.message_count for each in backlogs)
             self._has_old_neighbor = self._restarts.has_old_neighbor
@@ -319,7 +318,7 @@ class Stopping(Feature):
                 count,
                 extra={"event": "subscriber.unfinished"},
             )
-        for member, size in self._restarts.pop_stranded():
+        for member, size in self._restarts.pop_stranded(is_durable=self._is_durable):
             _log_unclaimed(member, size, "this node is stopping, and no running node keeps them")
 
     def _report_unclaimed(self) -> None:
@@ -331,10 +330,9 @@ def _report_given_up(unfinished: Unfinished, failures: Failures) -> None:
     failures.messages_abandoned += len(unfinished.given_up)
     for message in unfinished.given_up:
         logger.warning(
-            "message %s is dropped, because %d processes in a row have stopped before finishing "
+            "message %s is dropped, because successive processes have stopped before finishing "
             "it; raise shutdown_timeout, or give the subscriber a timeout",
             message.id,
-            MAX_STOPS,
             extra={"event": "subscriber.unfinished"},
         )
 

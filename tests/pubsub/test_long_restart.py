@@ -185,7 +185,7 @@ async def test_maps_and_subscribers_with_on_gap_raise_no_alarm(has_disk):
         await publish(net[0])
         async with create():
             await asyncio.sleep(200)
-        assert audit.handled == (EVENTS if has_disk else EVENTS[2:])
+        assert audit.handled == EVENTS[2:]
         assert not audit.alarms
 
 

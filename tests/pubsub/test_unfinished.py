@@ -139,7 +139,9 @@ async def test_shutdown_brings_a_distant_retry_forward(concurrency, has_left):
 
 @pytest.mark.parametrize("has_successor", [False, True])
 @virtual
-async def test_shutdown_spreads_the_attempts_and_leaves_the_last_to_a_successor(has_successor):
+async def test_shutdown_spreads_the_attempts_and_then_leaves_the_message_to_a_successor(
+    has_successor,
+):
     times = {payload: [] for payload in PAYLOADS}
 
     async def save(message):
@@ -153,7 +155,7 @@ async def test_shutdown_spreads_the_attempts_and_leaves_the_last_to_a_successor(
                 await net[0].shutdown()
                 await asyncio.sleep(0.1)
             stopped_at = time.monotonic()
-        assert [len(each) for each in times.values()] == [8 if has_successor else 9] * 3
+        assert [len(each) for each in times.values()] == [9] * 3
         assert all(each[-1] > stopped_at + 4.0 for each in times.values())
         assert losses == ({} if has_successor else {"messages_failed": 3})
 

@@ -11,7 +11,7 @@ import pytest
 from plumtree_quic import Delegate, MemoryStore, PlumtreeConfig
 from plumtree_quic.messages.absences import Keep
 from plumtree_quic.messages.broadcast import Repair
-from plumtree_quic.resume.backlogs import MAX_STOPS
+from plumtree_quic.resume.backlogs import MAX_REDELIVERED_S, MAX_STOPS
 from plumtree_quic.testing import cluster
 from plumtree_quic.wire import parse_bundle
 from tests.rigs import inside
@@ -191,6 +191,36 @@ async def test_last_node_reports_what_a_stopped_service_has_missed(topic, count)
         assert site.alarms == Counter({("web", "messages_unclaimed"): count})
 
 
+@pytest.mark.parametrize("other_disk", [None, "web", "last"])
+@virtual
+async def test_subscriber_with_a_disk_has_lost_only_what_no_other_disk_has(other_disk):
+    async with site_of() as site:
+        web, last = [
+            await site.start(name, store=Disk() if name == other_disk else None)
+            for name in ("web", "last")
+        ]
+        await stop(await site.start("billing", site.handle, store=Disk()))
+        await publish(web)
+        await stop(web)
+        await stop(last)
+        assert site.alarms == ({} if other_disk else {("last", "messages_unclaimed"): len(ORDERS)})
+
+
+@virtual
+async def test_custodian_that_was_cut_off_during_the_return_raises_no_alarm():
+    async with site_of() as site:
+        peers = [await site.start(name) for name in ("web", "second", "third")]
+        billing = await site.start("billing", site.handle)
+        await publish(peers[0])
+        await stop(billing)
+        (chosen,) = (each for each in peers if inside.tree(inside.core(each)).custody.entrusted)
+        with site.net.partition(chosen):
+            await site.resume("billing")
+            await asyncio.sleep(80)
+        await asyncio.sleep(CLAIM_WINDOW_S)
+        assert (site.handled, site.alarms) == (ORDERS, {})
+
+
 @virtual
 async def test_subscriber_that_stops_last_reports_what_arrived_during_its_stop():
     async with site_of() as site:
@@ -298,6 +328,18 @@ async def test_new_instance_inherits_when_its_whole_identity_was_down(peer_count
         assert (site.handled, site.alarms) == (ORDERS, {})
 
 
+@virtual
+async def test_job_of_the_same_identity_does_not_prevent_the_inheritance():
+    async with site_of() as site:
+        web = await site.start("web")
+        await stop(await site.start("billing#a", site.handle))
+        await publish(web)
+        await stop(await site.start("billing#migration"))
+        await asyncio.sleep(90)
+        await site.resume("billing#b")
+        assert (site.handled, site.alarms) == (ORDERS, {})
+
+
 @pytest.mark.parametrize("cause", ["sibling", "topics"])
 @virtual
 async def test_instance_that_cannot_inherit_leaves_the_alarm(cause):
@@ -351,8 +393,9 @@ async def test_call_that_finishes_at_the_last_moment_is_not_repeated():
 
 
 @pytest.mark.parametrize("has_disk", [False, True])
+@pytest.mark.parametrize(("uptime_s", "stop_count"), [(0, MAX_STOPS), (MAX_REDELIVERED_S, 2)])
 @virtual
-async def test_message_that_outlasts_every_process_is_given_up(has_disk):
+async def test_message_that_outlasts_every_process_is_given_up(has_disk, uptime_s, stop_count):
     async def handle(message):
         if message.payload == ORDERS[0]:
             await asyncio.Event().wait()
@@ -363,7 +406,8 @@ async def test_message_that_outlasts_every_process_is_given_up(has_disk):
         web = await site.start("web")
         billing = await site.start("billing", handle, store=disk)
         await publish(web)
-        for _ in range(MAX_STOPS):
+        for _ in range(stop_count):
+            await asyncio.sleep(uptime_s)
             assert not site.handled
             await stop(billing)
             billing = await site.start("billing", handle, store=disk)

@@ -2,8 +2,8 @@
 
 The node names the bundles to keep, and repeats that until the neighbor has them all, so the
 neighbor (custody.py) needs no timer. The first request comes when the stop begins, to gain time for
-the copies. The final one also names the backlogs that the neighbor must answer for. It does so even
-if it cannot copy everything, because the next process reports exactly what it does not get.
+the copies. The final one also names the backlogs that it entrusts to the neighbor, which accepts
+even if it cannot copy everything, because the next process reports exactly what it lacks.
 """
 
 from collections.abc import Iterable
@@ -197,7 +197,7 @@ class Handover:
         """Whether a neighbor of 0.10.0 stays, which keeps an absence but cannot acknowledge it."""
         return bool(self._staying(takes_custody=False))
 
-    def stranded(self, now: float) -> list[Unclaimed]:
+    def stranded(self, now: float, *, is_durable: bool) -> list[Unclaimed]:
         """Return what no running node keeps for the stopped members, once this one has closed."""
         request = self._request
         if self.is_accepted and request is not None:
@@ -206,4 +206,4 @@ class Handover:
         has_asked = request is not None and request.is_final
         was_needless = not has_asked and bool(self._staying(takes_custody=True))
         has_holder = self.is_accepted or was_needless or self.has_old_neighbor
-        return list(self._custody.stranded(now, has_holder=has_holder))
+        return list(self._custody.stranded(now, has_holder=has_holder, is_durable=is_durable))
