@@ -114,6 +114,7 @@ class _Closed:
         seen: the messages that the node had delivered.
         is_live: whether it had got those, rather than reading the store at its own pace.
         counted_until: only the messages that arrived before this time count if they are lost.
+        is_open: whether it is an iterator that has kept its order, and whatever it holds back.
         is_transient: see `Unfinished`.
     """
 
@@ -128,6 +129,7 @@ class _Closed:
     unstarted: list[Message] = attrs.field(factory=list)
     started: Callable[[], list[Message]] | None = None
     counted_until: float = inf
+    is_open: bool = False
     is_transient: bool = False
 
 
@@ -247,6 +249,7 @@ class Backlogs:
             open_names.add(reader.name)
             closed = self._close(subscription, reader, delivery.next_offset_of(subscription), seen)
             closed.unstarted = held_messages(subscription)
+            closed.is_open = True
             # An iterator receives until the node has left. Like what a closed subscriber misses in
             # that time, those messages are no backlog to raise an alarm about.
             closed.counted_until = self.stopping_at
@@ -366,10 +369,11 @@ class Backlogs:
             seqs = closed.seen.get(key)
             if seqs is None or key[0] == self._delivery.local_key or first > seqs.highest:
                 continue
+            is_in_order = closed.is_open or not self._position.is_held_up(key[0])
             if not is_fifo:
                 yield from (Unread(key, *span) for span in seqs.within(first, seqs.highest))
             # In FIFO order, what follows a missing message must come again after it.
-            elif not self._position.is_held_up(key[0]) and seqs.covers(first, first):
+            elif is_in_order and seqs.covers(first, first):
                 yield Unread(key, first, seqs.end_of(first))
 
     def _to_ranges(

@@ -8,7 +8,15 @@ from plumtree_quic.driver.streams import Streams
 from plumtree_quic.resume.undelivered import HOLD_GRACE_S
 from plumtree_quic.testing import cluster
 from tests.pubsub.test_checkpoints import withhold_message
-from tests.pubsub.test_graceful import CONFIG, SETTLE_S, Reader, publish_large_then_small, readers
+from tests.pubsub.test_graceful import (
+    CONFIG,
+    POLICY,
+    SETTLE_S,
+    Reader,
+    publish_large_then_small,
+    readers,
+)
+from tests.pubsub.test_missing_keys import withhold_key
 from tests.rigs.private import virtual
 
 pytestmark = pytest.mark.slow
@@ -78,3 +86,26 @@ async def test_fifo_subscriber_hands_over_a_gap_that_a_peer_only_offers(monkeypa
             await reader.leave()
         await reader.start(settle_s=SETTLE_S)
         assert (reader.received, reader.alarms) == ([b"1", b"2", b"3"], [])
+
+
+@virtual
+async def test_fifo_iterator_does_not_repeat_a_message_whose_key_arrives_during_the_stop():
+    async def prolong_the_stop(_):
+        await asyncio.sleep(5)
+
+    async with cluster(0, config=CONFIG, policy=POLICY) as net:
+        publisher = net.node("p")
+        await publisher.start()
+        reader = await Reader(net, is_iterator=True).start(settle_s=3)
+        reader.node.subscriber("news", prolong_the_stop)
+        allow = withhold_key(reader.node)
+        await publisher.broadcast(b"secret", "pay.eu")
+        await publisher.broadcast(b"slow", "news")
+        await asyncio.sleep(1.1)
+        leaving = asyncio.create_task(reader.leave())
+        await asyncio.sleep(0.1)
+        allow()
+        await leaving
+        assert reader.received == [b"secret", b"slow"]
+        await reader.start(settle_s=SETTLE_S)
+        assert (reader.received, reader.alarms) == ([b"secret", b"slow"], [])
