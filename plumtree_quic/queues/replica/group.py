@@ -353,11 +353,16 @@ class Group(NodeSubscriber):
         ends_with_node = stream == self.replica.process and not self._outlives_publisher(stream)
         return self._is_kept(stream) and not ends_with_node
 
+    def _is_declared(self, message: Message) -> bool:
+        """Whether a job is in an outbox, even if this replica has never met its publisher."""
+        state = self.replica.backlog.streams.get((member_key(message.origin), message.epoch))
+        parcel = None if state is None else state.parcels.find(message.seq)
+        return parcel is not None and parcel.is_declared
+
     def _is_listed_if_failed(self, message: Message) -> bool:
-        stream = (member_key(message.origin), message.epoch)
-        state = self.replica.backlog.streams.get(stream)
-        if state and (parcel := state.parcels.find(message.seq)) and parcel.is_declared:
+        if self._is_declared(message):
             return True
+        stream = (member_key(message.origin), message.epoch)
         return self._offers is not None and self._offers.is_listed_if_failed(stream, message.origin)
 
     def is_kept_by_publisher(self, stream: Process) -> bool:
@@ -525,7 +530,7 @@ class Group(NodeSubscriber):
             may_succeed_later = is_cut_short or self.work.is_durable_group
             would_be_dropped = may_succeed_later and retrier.dead_letter_topic(message) is None
             has_taker = replica.has_other_owner(entry) or self._is_offered_again(entry.stream)
-            if would_be_dropped or has_taker:
+            if would_be_dropped or has_taker or self._is_declared(message):
                 logger.info(
                     "subscriber %s raised %s while its node was stopping; giving message %s back",
                     *(self.label, type(failure.error).__name__, message.id),

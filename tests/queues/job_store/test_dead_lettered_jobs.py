@@ -5,6 +5,8 @@ import asyncio
 import pytest
 
 from plumtree_quic import OutboxFull, PlumtreeConfig
+from plumtree_quic.queues.replica.offers import Offers
+from plumtree_quic.testing import cluster
 from tests.rigs.copies import KEEPER, Disk
 from tests.rigs.durable import number_of, problems, refusal
 from tests.rigs.failures import SETTLED_S, failing, listed
@@ -243,3 +245,25 @@ async def test_keeper_that_was_away_learns_which_jobs_it_may_evict(has_new_disk)
         await shop.confirm(20, copies=3)
         await asyncio.sleep(SETTLED_S)
         assert (shop.counts("failed"), shop.counts("refused")) == ([0] * 3, [0] * 3)
+
+
+@virtual
+async def test_last_replica_gives_back_a_declared_job_that_fails_during_its_stop(monkeypatch):
+    async def fail(_):
+        await asyncio.sleep(2)
+        raise ConnectionError
+
+    # As if the publisher had restarted before this replica started, and had asked only others.
+    monkeypatch.setattr(Offers, "is_kept", lambda *_: False)
+    async with cluster(0) as net:
+        web, worker = net.node("web", store=Disk()), net.node("billing")
+        web.keep_for("g", topics="orders", replicas="/node/billing")
+        worker.subscriber("orders", fail, group="g", dead_letter=LETTERS)
+        await web.start()
+        await worker.start()
+        letters = web.subscribe(LETTERS)
+        await asyncio.sleep(5)
+        await web.broadcast(b"0", "orders")
+        await asyncio.sleep(1)
+        await stop(worker)
+        assert letters.pending == 0
