@@ -339,7 +339,7 @@ def _report_given_up(unfinished: Unfinished, failures: Failures) -> None:
 
 def _log_unclaimed(member: NodeId, count: int, reason: str) -> None:
     logger.warning(
-        "up to %d messages for the stopped member %s are lost: %s",
+        "up to %d messages for member %s are lost: %s",
         count,
         member,
         reason,

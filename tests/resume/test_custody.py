@@ -248,6 +248,27 @@ async def test_shutdown_without_a_leave_passes_on_what_the_node_keeps():
         assert (site.handled, site.alarms) == (ORDERS, {})
 
 
+@pytest.mark.parametrize("name", ["billing#a", "billing#b"])
+@virtual
+async def test_last_holder_waits_for_a_successor_that_is_still_fetching(name):
+    async with site_of(attrs.evolve(CONFIG, shutdown_timeout=10)) as site:
+        web = await site.start("web")
+        billing = await site.start("billing#a", site.handle)
+        await publish(web, ORDERS[:20])
+        await stop(billing)
+        await publish(web, ORDERS[20:])
+        site.is_open.set()
+        billing = site.net.node(name)
+        billing.subscriber("orders", site.handle)
+        await billing.start()
+        allow_repairs = filter_frames(billing, lambda _, frame: type(frame) is not Repair)
+        await site.start("new")
+        asyncio.get_running_loop().call_later(0.5, allow_repairs)
+        await stop(web)
+        await asyncio.sleep(30)
+        assert site.handled == ORDERS
+
+
 @virtual
 async def test_silent_neighbor_is_passed_over():
     async with site_of(attrs.evolve(CONFIG, shutdown_timeout=10)) as site:

@@ -23,8 +23,9 @@ from plumtree_quic.messages.absences import (
     Purpose,
     Unread,
 )
-from plumtree_quic.proto.broadcast.join.absences import Absences
+from plumtree_quic.proto.broadcast.join.absences import RETURN_WINDOW_S, Absences, Stop
 from plumtree_quic.proto.broadcast.join.custody import Custody, Unclaimed
+from plumtree_quic.proto.broadcast.join.restart import RestartRecovery
 from plumtree_quic.proto.broadcast.links import TreeLink, TreeLinks
 from plumtree_quic.proto.broadcast.missing import StreamKey
 from plumtree_quic.proto.broadcast.streams import StreamTable
@@ -50,6 +51,7 @@ class Handover:
 
     _absences: Absences
     _custody: Custody
+    _recovery: RestartRecovery
     _streams: StreamTable
     _links: TreeLinks
     check_at: float = attrs.field(default=inf, init=False)
@@ -61,12 +63,14 @@ class Handover:
     _missing_count: float = attrs.field(default=inf, init=False)
     _progress_at: float = attrs.field(default=inf, init=False)
     _is_answered: bool = attrs.field(default=False, init=False)
+    _first_choices: list[NodeId | None] = attrs.field(factory=list, init=False)
     # When each neighbor was last given a turn; inf if it has refused.
     _asked_at: dict[NodeId, float] = attrs.field(factory=dict, init=False)
 
     def begin(self, now: float, effects: list[Effect]) -> None:
         """Start copying what is likely to be handed over."""
-        owed = [self._absences.owed(each, now) for each in self._absences.waiting(now)]
+        stops = [*self._absences.waiting(now), *self._catching_up(now)]
+        owed = [self._absences.owed(each, now) for each in stops]
         if (unread_s := self._custody.unread_s()) >= MIN_LAG_S:
             streams = self._streams.by_key.items()
             since = now - unread_s
@@ -92,7 +96,7 @@ class Handover:
         waiting = (each for each in self._absences.waiting(now) if each is not own and each.node_id)
         stops = list(islice(dict.fromkeys([*entrusted, *waiting]), MAX_HANDED_ON))
         self._handed_on = [self._absences.to_frame(each, now, Purpose.HAND_ON) for each in stops]
-        owed = [self._absences.owed(each, now) for each in stops]
+        owed = [self._absences.owed(each, now) for each in (*stops, *self._catching_up(now))]
         entrusted = entrusted[:MAX_HANDED_ON]
         if own is not None:
             # The neighbors get the messages that this node misses from their publishers.
@@ -104,6 +108,27 @@ class Handover:
         self.check_at = inf
         if request.ranges or processes or stops:
             self._start(request, now, effects)
+
+    def _catching_up(self, now: float) -> dict[Stop, NodeId]:
+        """Return the stops whose successors are neighbors, and may still be fetching."""
+        ended = [
+            each for each in self._absences.waiting(now, RETURN_WINDOW_S) if each.ended_at < inf
+        ]
+        peers = [each.peer for each in self._staying(takes_custody=True)] if ended else []
+        return {
+            stop: peer
+            for stop in ended
+            for peer in peers
+            if (
+                member_key(peer) == stop.member
+                if stop.next_epoch
+                else peer.identity == stop.identity
+            )
+            # A member confirms its catch-up only for a short outage, and not for its backlogs.
+            if stop.backlog_size
+            or not stop.returned_at < stop.stopped_at + self._recovery.ttl_s
+            or self._recovery.behind_since(peer, now) < now
+        }
 
     def _held(self, owed: Iterable[dict[StreamKey, Intervals]]) -> tuple[Unread, ...]:
         """Return the owed messages that are in the cache."""
@@ -122,15 +147,21 @@ class Handover:
 
     def _start(self, request: Keep, now: float, effects: list[Effect]) -> None:
         self._request = request
-        # The neighbor that has made the first copies stays the first choice.
-        self._asked_at = {self._peer: -inf} if self._peer and self._missing_count < inf else {}
+        # A successor needs the messages anyway, and an earlier choice has made the first copies.
+        has_copies = self._peer is not None and self._missing_count < inf
+        self._first_choices = [
+            *self._catching_up(now).values(),
+            *([self._peer] if has_copies else []),
+        ]
+        self._asked_at = {}
         self._ask_next(now, effects)
 
     def _ask_next(self, now: float, effects: list[Effect]) -> None:
         assert self._request is not None
         links = self._staying(takes_custody=True)
         links = [each for each in links if self._asked_at.get(each.peer, 0.0) < inf]
-        link = min(links, key=lambda each: self._asked_at.get(each.peer, -1.0), default=None)
+        links.sort(key=lambda each: [*self._first_choices, each.peer].index(each.peer))
+        link = min(links, key=lambda each: self._asked_at.get(each.peer, -inf), default=None)
         if link is None:
             self._peer = None
             self.check_at = inf

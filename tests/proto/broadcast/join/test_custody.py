@@ -66,13 +66,20 @@ def entrust(me, frame, now=1.0):
     return sent(effects, KeepReply)[0].message.is_accepted
 
 
-def test_backlog_is_kept_beyond_the_ttl_and_no_longer_than_it_is_accepted():
+def test_backlog_is_kept_beyond_the_ttl_until_it_is_reported():
     me = holder()
     assert entrust(me, absence())
-    me.advance(WINDOW_S)
+    me.advance(WINDOW_S - 1)
     assert me.streams.by_key[STREAM].cached.held.ranges() == [(3, 5)]
-    me.advance(WINDOW_S + 62)
+    me.advance(WINDOW_S + 1)
     assert not me.cached_message_count()
+
+
+def test_joining_node_fetches_no_copy_before_it_has_a_baseline():
+    me = Plumtree(key("me"), 1, CONFIG, Random(0), wire.parse_bundle)
+    me.link_up(LEAVER, 0.0, takes_custody=True)
+    effects = me.receive(LEAVER, Keep(False, (Unread(STREAM, 3, 5),), ()), 0.0)
+    assert [each.message for each in effects] == [KeepReply(False, True, 3)]
 
 
 def test_one_identity_can_leave_only_so_many_backlogs():
