@@ -253,12 +253,14 @@ class Backlogs:
             closed.unstarted = held_messages(subscription)
             closed.is_open = True
             # An iterator receives until the node has left. Like what a closed subscriber misses in
-            # that time, those messages are no backlog to raise an alarm about.
-            closed.counted_until = self.stopping_at
+            # that time, those messages are no backlog to raise an alarm about. Neither is what a
+            # script leaves after it has taken one message.
+            is_one_shot = count_read(subscription) == 1 and not reader.options.is_client
+            closed.counted_until = -inf if is_one_shot else self.stopping_at
             unfinished = self._describe(closed, first_missed)
             unfinished.is_transient = not unfinished.unread
             # Even an empty backlog makes the next process keep its first messages for the iterator.
-            is_expected = not reader.options.is_client and count_read(subscription) != 1
+            is_expected = not (reader.options.is_client or is_one_shot)
             if unfinished.unread or unfinished.received or is_expected:
                 yield unfinished
         for name, closed in reversed(self._iterators.items()):

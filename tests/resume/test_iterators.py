@@ -96,6 +96,20 @@ async def test_script_that_takes_one_price_never_falls_behind():
         publishing.cancel()
 
 
+@pytest.mark.parametrize(("read_count", "lost_count"), [(1, 0), (2, len(ORDERS) - 2)])
+@virtual
+async def test_open_iterator_raises_an_alarm_unless_it_took_one_message(read_count, lost_count):
+    async with cluster(1, config=CONFIG) as net:
+        async with net.node("script#1") as node:
+            orders = node.subscribe("orders")
+            await asyncio.sleep(3)
+            await net[0].broadcast_many(ORDERS, "orders")
+            await read(orders, read_count)
+            await asyncio.sleep(1)
+        await asyncio.sleep(310)
+        assert net[0].stats()["messages_unclaimed"] == lost_count
+
+
 @virtual
 async def test_iterator_that_reads_during_a_subscribers_stop_repeats_nothing():
     async def publish():
