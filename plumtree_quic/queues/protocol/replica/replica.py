@@ -290,6 +290,8 @@ class Replica:
     _sweep_at: float = -inf
     _horizon_check_at: float = inf
     _wake_at: float = inf
+    # Whether it leaves a job with a key to the next replica. No sleeping one may overtake that.
+    _has_left_keyed_job: bool = False
     _own_horizon: dict[Process, int] = attrs.field(factory=dict)
     # For each publisher, the epoch and number of the latest message that has bypassed FIFO order.
     _forwarded: dict[MemberKey, tuple[int, int]] = attrs.field(factory=dict)
@@ -481,6 +483,9 @@ class Replica:
         """Return whether a parcel from gossip is left to its job store. If not, call `receive`."""
         stream = parcel.stream
         is_too_late = self.is_leaving and self._handover.is_too_late(parcel, self.active_peers())
+        if is_too_late and parcel.entries and self._is_keyed and self._is_durable:
+            self._has_left_keyed_job = True
+            self._update_wake_at(now)
         if is_too_late and self._is_in_outbox(stream) and not self._outlives_publisher(stream):
             return True  # or a stopping publisher would count it as taken, and raise no error
         self._is_deferring = not self.room(RESUME_SHARE if self._is_deferring else DEFER_SHARE)
@@ -874,7 +879,8 @@ class Replica:
         self._update_wake_at(now)
 
     def _update_wake_at(self, now: float) -> None:
-        self._wake_at = now + (self.backlog.asleep.next_ms - self._wall_ms()) / 1000
+        next_ms = inf if self._has_left_keyed_job else self.backlog.asleep.next_ms
+        self._wake_at = now + (next_ms - self._wall_ms()) / 1000
 
     def _wake_due(self, now: float) -> None:
         """Schedule a slice of the messages whose time has come."""
