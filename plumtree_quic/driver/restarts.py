@@ -10,6 +10,7 @@ from plumtree_quic import wire
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.absences import MAX_POSITIONS, Absence, Backlog, Unread
+from plumtree_quic.messages.signed import Bundle
 from plumtree_quic.proto.broadcast.join.checkpoints import make_checkpoint
 from plumtree_quic.proto.broadcast.join.custody import Unclaimed
 from plumtree_quic.proto.broadcast.join.positions import most_recent
@@ -27,6 +28,8 @@ class Restarts:
     """Both ends of a restart of one driver."""
 
     _driver: "Components"
+    # Whether the node serves a group. On any other, old declared jobs are history like the rest.
+    has_replica: Callable[[], bool] = lambda: False
     _successor: Successor | None = None
     _unread_s: Callable[[], float] = lambda: -inf
     _stopped_ms: float = inf
@@ -37,7 +40,10 @@ class Restarts:
         broadcasts.refetcher.successor = self._successor
         broadcasts.custody.unread_s = self._unread_s
         broadcasts.baseline.stopped_ms = self._stopped_ms
-        broadcasts.baseline.is_declared = lambda bundle: bool(wire.declarations_of(bundle))
+        broadcasts.baseline.is_declared = self._is_declared
+
+    def _is_declared(self, bundle: Bundle) -> bool:
+        return self.has_replica() and bool(wire.declarations_of(bundle))
 
     def _run[T](self, step: Callable[[float, list[Effect]], T]) -> T:
         effects: list[Effect] = []

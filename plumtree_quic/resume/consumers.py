@@ -62,6 +62,9 @@ class Consumers:
     # Whether all that a group has seen of a stream was declared for it, oldest first.
     _declared: "dict[tuple[Group, StreamKey], bool]" = attrs.field(factory=dict)
 
+    def __attrs_post_init__(self) -> None:
+        self._driver.restarts.has_replica = lambda: any(True for _ in self._queues)
+
     def on_bundle(self, bundle: Bundle) -> None:
         """Note the declarations of a publisher, which may be gone by the time a gap is counted."""
         stream = (bundle.origin, bundle.epoch)
