@@ -51,6 +51,8 @@ def check_redelivered(history):
             if is_resumed and not second.is_redelivered:
                 text = f"{first.sent} ran as {first} and as {second}"
                 use = first_use("unmarked", history, first, second)
+                if history.is_last(first, first.ended_at) and first.outcome == "failed":
+                    use = use or first_use("duplicate", history, first, second)  # it was finished
                 yield Finding("cut-off calls are marked", text, use)
 
 
