@@ -60,7 +60,7 @@ class Reader:
     def can_resume(self) -> bool:
         """Whether its unread messages are left to the next process."""
         options = self.options
-        is_anonymous = options.is_client and not options.resume_id
+        is_anonymous = options.is_command or (options.is_client and not options.resume_id)
         is_lossy = options.when_full in ("drop_oldest", "drop_newest")
         return not (
             self.is_group or self.is_builtin or self.has_own_position or is_anonymous or is_lossy

@@ -3,11 +3,14 @@
 import asyncio
 import time
 
+import attrs
 import pytest
 
+from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.resume.backlogs import CLOSE_GRACE_S
 from plumtree_quic.testing import cluster
 from tests.pubsub.test_handover import CONFIG, ORDERS, Shop, storages
+from tests.rigs import inside
 from tests.rigs.private import payloads, take_all, virtual
 
 pytestmark = pytest.mark.slow
@@ -108,6 +111,24 @@ async def test_open_iterator_raises_an_alarm_unless_it_took_one_message(read_cou
             await asyncio.sleep(1)
         await asyncio.sleep(310)
         assert net[0].stats()["messages_unclaimed"] == lost_count
+
+
+@virtual
+async def test_subscription_of_a_command_does_not_resume():
+    options = attrs.evolve(
+        SubscribeOptions.parse(
+            topic="orders", own=False, order=None, since=None, ack="auto", name=None
+        ),
+        is_command=True,
+    )
+    async with cluster(1, config=CONFIG) as net:
+        async with net.node("shop") as node, inside.subscribe(node, options) as orders:
+            await asyncio.sleep(3)
+            await net[0].broadcast_many(ORDERS, "orders")
+            await read(orders, 5)
+        async with net.node("shop") as node:
+            await asyncio.sleep(3)
+            assert await take_all(inside.subscribe(node, options)) == []
 
 
 @virtual
