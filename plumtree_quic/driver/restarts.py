@@ -11,7 +11,7 @@ from plumtree_quic.ids import MemberKey
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.absences import MAX_POSITIONS, Absence, Backlog, Unread
 from plumtree_quic.messages.signed import Bundle
-from plumtree_quic.proto.broadcast.join.checkpoints import make_checkpoint
+from plumtree_quic.proto.broadcast.join.checkpoints import first_unlisted, make_checkpoint
 from plumtree_quic.proto.broadcast.join.custody import Unclaimed
 from plumtree_quic.proto.broadcast.join.positions import most_recent
 from plumtree_quic.proto.broadcast.join.refetch import Successor
@@ -164,6 +164,12 @@ class Restarts:
         known = broadcasts.streams.by_key.get(key)
         is_disputed = known is not None and known.disputed and known.disputed.covers(seq, seq)
         return bool(is_disputed) and now - broadcasts.baseline.established_at > REPAIR_WINDOW_S
+
+    def first_repeated(self, first_missed: Mapping[StreamKey, int]) -> dict[StreamKey, int]:
+        """Return the first seen message of each stream that the next process may get again."""
+        origins = self._driver.core.broadcasts.streams.origins.values()
+        firsts = (each for origin in origins for each in first_unlisted(origin, first_missed))
+        return {stream.key: first for stream, first in firsts if first <= stream.seen.highest}
 
     def first_after_baseline(self) -> dict[StreamKey, int]:
         """Like `first_missed`, for a node that has delivered nothing."""

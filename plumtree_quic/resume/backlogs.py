@@ -154,6 +154,8 @@ class Backlogs:
     _has_store: bool
     stopping_at: float = attrs.field(default=inf, init=False)
     _iterators: dict[SubscriberName, _Closed] = attrs.field(factory=dict, init=False)
+    # See `Restarts.first_repeated`, as of the last `collect`.
+    _first_repeated: dict[StreamKey, int] = attrs.field(factory=dict, init=False)
     _closed: dict[AnySubscription, _Closed] = attrs.field(factory=dict, init=False)
 
     def unread_s(self) -> float:
@@ -237,11 +239,6 @@ class Backlogs:
         delivery = self._delivery
         # A gateway can have thousands of iterators, so do the work for each stream only once.
         seen = delivery.restarts.seen(delivery.incomplete())
-        first_missed = {
-            key: seq
-            for key, seq in first_missed.items()
-            if key in seen and seq <= seen[key].highest
-        }
         open_names = set()
         for subscription, reader in self._readers:
             if reader.options.subscriber is not None or not (
@@ -322,6 +319,8 @@ class Backlogs:
 
     def collect(self, first_missed: Mapping[StreamKey, int]) -> list[Unfinished]:
         """Return the backlogs as they are now, the most important first."""
+        restarts = self._delivery.restarts
+        self._first_repeated = restarts.first_repeated(first_missed) if first_missed else {}
         backlogs = [*self.of_subscribers(first_missed), *self._of_iterators(first_missed)]
         transient = [each for each in backlogs if each.is_transient]
         return [each for each in backlogs if not each.is_transient] + transient[:MAX_BACKLOGS]
@@ -370,16 +369,18 @@ class Backlogs:
         It may have stayed open longer than the subscribers, or have passed a missing message.
         """
         is_fifo = closed.reader.options.is_ordered
-        for key, first in first_missed.items() if closed.is_live else ():
+        for key, first in self._first_repeated.items() if closed.is_live else ():
             seqs = closed.seen.get(key)
-            if seqs is None or key[0] == self._delivery.local_key or first > seqs.highest:
+            if seqs is None or key[0] == self._delivery.local_key:
                 continue
-            is_in_order = closed.is_open or not self._position.is_held_up(key[0])
             if not is_fifo:
                 yield from (Unread(key, *span) for span in seqs.within(first, seqs.highest))
+                continue
             # In FIFO order, what follows a missing message must come again after it.
-            elif is_in_order and seqs.covers(first, first):
-                yield Unread(key, first, seqs.end_of(first))
+            is_in_order = closed.is_open or not self._position.is_held_up(key[0])
+            start = first_missed.get(key, 1)
+            if is_in_order and seqs.covers(start, start):
+                yield Unread(key, start, seqs.end_of(start))
 
     def _to_ranges(
         self, messages: Iterable[Message], more: Iterable[Unread] = ()

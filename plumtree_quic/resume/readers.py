@@ -184,12 +184,23 @@ class _Restriction:
 
 @structs.frozen
 class Refetched(_Restriction):
-    """For a node that fetches the `reserved` messages from its peers."""
+    """For a node that fetches the `reserved` messages from its peers.
+
+    The subscription's previous process has `received` some that peers may send again.
+    """
 
     reserved: Ranges
+    received: Ranges = attrs.Factory(dict)
 
     def _is_reserved(self, stored: StoredBundle) -> bool:
         return _overlaps(self.reserved, stored)
+
+    def select(self, stored: StoredBundle, messages: Sequence[Message]) -> Sequence[Message]:
+        """See `_Restriction`."""
+        if self.received and _overlaps(self.received, stored):
+            seqs = self.received[stored.bundle.origin, stored.bundle.epoch]
+            messages = [each for each in messages if not seqs.covers(each.seq, each.seq)]
+        return super().select(stored, messages)
 
 
 @structs.frozen

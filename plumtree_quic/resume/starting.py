@@ -196,9 +196,12 @@ class Resumption(Feature):
         if (entry := self.saved_entry(backlog)) is not None:
             unread = to_ranges(entry.backlog.unread)
             subscription.restriction = Reread(unread, redelivered, entry.start, entry.end)
-        elif (self.reserved or redelivered) and not reader.has_own_position:
+        elif (self.reserved or backlog is not None) and not reader.has_own_position:
             claimed = self.owed(backlog, gets_outage=self._gets_outage(reader))
-            subscription.restriction = Refetched(claimed, redelivered, self.reserved)
+            received = to_ranges(() if backlog is None else backlog.received)
+            for each in () if backlog is None else backlog.unread:
+                received.get(each.stream, Intervals()).remove(each.first, each.last)
+            subscription.restriction = Refetched(claimed, redelivered, self.reserved, received)
         else:
             subscription.restriction = None
 
@@ -289,9 +292,6 @@ class Resumption(Feature):
         for each in () if self._is_long else missed:
             if each.stream in reserved:
                 reserved[each.stream].remove(each.first, wanted[each.stream].highest)
-        for each in (each for backlog in self._unreported for each in backlog.received):
-            for span in _overlap(self.outage.get(each.stream), [(each.first, each.last)]):
-                reserved[each.stream].add(*span)
         self.reserved = {key: seqs for key, seqs in reserved.items() if seqs}
         for subscription, reader in readers:
             self._restrict(subscription, reader)

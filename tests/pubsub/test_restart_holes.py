@@ -23,8 +23,9 @@ pytestmark = pytest.mark.slow
 
 
 @readers
+@pytest.mark.parametrize("later", [[], [b"later"]], ids=["gone", "returns"])
 @virtual
-async def test_large_message_of_a_crashed_publisher_repeats_nothing(is_iterator):
+async def test_large_message_of_a_crashed_publisher_repeats_nothing(is_iterator, later):
     received = []
 
     async def handle(message):
@@ -51,13 +52,18 @@ async def test_large_message_of_a_crashed_publisher_repeats_nothing(is_iterator)
         sending = await publish_large_then_small(net[1])
         net.crash(net[1])
         await asyncio.gather(sending, return_exceptions=True)
-        await asyncio.sleep(10)
+        await asyncio.sleep(5)
+        for payload in later:
+            async with net.node(net[1].id.name) as publisher:
+                await publisher.ready()
+                await publisher.broadcast(payload, "news")
+        await asyncio.sleep(5)
         for _ in range(2):
             await reader.leave()
             await reader.shutdown()
             reader = await run_reader()
         await reader.shutdown()
-    assert received == [b"small"]
+    assert received == [b"small", *later]
 
 
 @virtual

@@ -22,9 +22,8 @@ import attrs
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.broadcast import MAX_CHECKPOINT_RANGES, Checkpoint, DigestEntry
-from plumtree_quic.messages.signed import Range
 from plumtree_quic.proto.broadcast.missing import StreamKey
-from plumtree_quic.proto.broadcast.streams import Origin, StreamTable
+from plumtree_quic.proto.broadcast.streams import Origin, Stream, StreamTable
 
 # Limits what a joining node is sent to about 400 KB. Not tuned.
 MAX_CHECKPOINTS = 32
@@ -37,28 +36,27 @@ def make_checkpoint(streams: StreamTable, first_missed: Mapping[StreamKey, int])
     for origin in sorted(streams.origins.values(), key=_recency, reverse=True):
         if origin is streams.local.origin:
             continue
-        for key, delivered in _delivered(origin, first_missed):
-            if ranges := delivered[:ranges_left]:
-                entries.append(DigestEntry(*key, tuple(ranges)))
+        for stream, first in first_unlisted(origin, first_missed):
+            if ranges := stream.cached.held.within(1, first - 1)[:ranges_left]:
+                entries.append(DigestEntry(*stream.key, tuple(ranges)))
                 ranges_left -= len(ranges)
     return Checkpoint(streams.local.origin.key, 0, tuple(entries))
 
 
-def _delivered(
+def first_unlisted(
     origin: Origin, first_missed: Mapping[StreamKey, int]
-) -> Iterator[tuple[StreamKey, list[Range]]]:
-    """Yield the cached ranges that were delivered, for each stream from the oldest.
+) -> Iterator[tuple[Stream, int]]:
+    """Yield each of an origin's streams, and its first message that peers may send again.
 
-    If a subscriber gets a message again, it must get the origin's later ones again too. Otherwise,
-    it would be left with an older update applied on top of a newer one.
+    If a FIFO subscriber gets a message again, it must get the origin's later ones again too.
+    Otherwise, it would be left with an older update applied on top of a newer one.
     """
+    is_rewound = False
     for _, stream in sorted(origin.epochs.items()):
-        first = first_missed.get(stream.key, 1)
+        first = 1 if is_rewound else first_missed.get(stream.key, 1)
+        is_rewound |= first <= stream.seen.highest
         # Stop at the first open gap, because the next process would take it for history.
-        last = min(first - 1, stream.seen.end_of(stream.settled_through + 1))
-        yield stream.key, stream.cached.held.within(1, last)
-        if first <= stream.seen.highest:
-            return
+        yield stream, min(first, stream.seen.end_of(stream.settled_through + 1) + 1)
 
 
 def _recency(origin: Origin) -> tuple[float, MemberKey]:
