@@ -336,7 +336,8 @@ async def test_history_without_a_key_alarms_only_if_it_may_be_owed(tmp_path, cap
                 await asyncio.sleep(15)
                 assert ("the key" in str(reader.health())) == (kind == "undeclared group")
                 await asyncio.sleep(10)
-            assert reader.stats()["sealed_unreadable"] == 1
+            # A node without a group skips the message as history, and never asks for its key.
+            assert reader.stats()["sealed_unreadable"] == (kind != "subscriber")
             assert losses.counts["sealed_unreadable"] == (kind == "undeclared group")
             status = reports.status(reader)
             show_status(stdout_console(), status)

@@ -67,7 +67,8 @@ async def test_publisher_names_a_member_at_half_speed_until_it_is_dealt_with(siz
 async def test_with_a_zone_a_slow_member_costs_one_stall_and_reports_what_it_misses(speed):
     async with cluster(4, config=PlumtreeConfig(zone="main", message_cache_ttl=20)) as net:
         publisher, _, fast, slow = net
-        async with fast.subscribe() as at_fast, slow.subscribe() as at_slow:
+        # A cache would keep the unread messages of a subscription that can resume.
+        async with fast.subscribe(when_full="drop_oldest") as at_fast, slow.subscribe() as at_slow:
             async with publishing(publisher):
                 await asyncio.sleep(3)
                 with limit_downlink(slow.id.name, speed * BYTES_PER_S):

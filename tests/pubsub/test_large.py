@@ -438,7 +438,7 @@ async def test_restart_mid_message_delivers_it_once(pki, tmp_path, ack):
             got = await collect(messages, 2)
             assert {each.payload for each in got} == {data(MIB), b"after"}
             assert not any(each.redelivered for each in got)
-            assert b.stats()["chunks_joined"] == (2 if ack == "manual" else 1)
+            assert b.stats()["chunks_joined"] == 2  # once live, and once from the store
             if ack == "auto":
                 return
             await asyncio.gather(*(each.ack() for each in got if each.payload == b"after"))

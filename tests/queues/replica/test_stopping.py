@@ -276,7 +276,7 @@ async def test_replica_that_has_left_reports_only_what_arrives_after_the_last_on
 @pytest.mark.parametrize("options", [{}, {"concurrency": 3}])
 @group_kinds("default")
 @virtual
-async def test_subscriber_without_a_group_reports_what_it_abandons(options):
+async def test_backlog_of_a_subscriber_without_a_group_is_reported_if_nobody_claims_it(options):
     async with cluster(1) as net:
         delegate, handled = Losses(), []
 
@@ -289,7 +289,9 @@ async def test_subscriber_without_a_group_reports_what_it_abandons(options):
             await net.converged()
             await publish(net[0], 20)
             await asyncio.sleep(0.1)
-        assert delegate.counts == {"messages_abandoned": 20 - len(handled)}
+        await asyncio.sleep(310)
+        assert delegate.counts == {}
+        assert net[0].stats()["messages_unclaimed"] == 20 - len(handled)
 
 
 @virtual
