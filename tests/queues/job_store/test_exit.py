@@ -324,7 +324,7 @@ async def test_stopping_publisher_hands_its_jobs_to_a_worker_that_has_just_start
         assert (sorted(shop.calls), shop.losses) == (list(range(5)), {})
 
 
-@matrix(overlaps=[False, True], loss=[0, 0.1], ci=[(False, 0), (True, 0.1)])
+@matrix(overlaps=[False, True], loss=[0, 0.1], ci=[(False, 0), (True, 0), (True, 0.1)])
 @virtual
 async def test_scripts_during_a_deploy_raise_for_the_jobs_that_do_not_run(overlaps, loss):
     async def deploy():
@@ -357,7 +357,7 @@ async def test_scripts_during_a_deploy_raise_for_the_jobs_that_do_not_run(overla
         # With packet loss, a script can exit before it hears of a worker that has just started.
         assert loss or len(shop.calls + stranded) == 16
         assert shop.losses.total() == len(stranded)
-        assert not (overlaps and stranded)
+        assert loss or not (overlaps and stranded)
 
 
 # --- everything stops at once ---------------------------------------------------------------------
