@@ -28,8 +28,7 @@ class Restarts:
     """Both ends of a restart of one driver."""
 
     _driver: "Components"
-    # Whether the node serves a group. On any other, old declared jobs are history like the rest.
-    has_replica: Callable[[], bool] = lambda: False
+    _on_history: Callable[[Bundle], None] = lambda _: None
     _successor: Successor | None = None
     _unread_s: Callable[[], float] = lambda: -inf
     _stopped_ms: float = inf
@@ -40,10 +39,7 @@ class Restarts:
         broadcasts.refetcher.successor = self._successor
         broadcasts.custody.unread_s = self._unread_s
         broadcasts.baseline.stopped_ms = self._stopped_ms
-        broadcasts.baseline.is_declared = self._is_declared
-
-    def _is_declared(self, bundle: Bundle) -> bool:
-        return self.has_replica() and bool(wire.declarations_of(bundle))
+        broadcasts.baseline.on_history = self._on_history
 
     def _run[T](self, step: Callable[[float, list[Effect]], T]) -> T:
         effects: list[Effect] = []
@@ -64,6 +60,11 @@ class Restarts:
     def resume_after(self, stopped_ms: int) -> None:
         """See `JoinBaseline.stopped_ms`. Call this before the first link is up."""
         self._stopped_ms = stopped_ms
+        self.attach(self._driver.core.broadcasts)
+
+    def watch_history(self, on_history: Callable[[Bundle], None]) -> None:
+        """See `JoinBaseline.on_history`."""
+        self._on_history = on_history
         self.attach(self._driver.core.broadcasts)
 
     def outstanding(self) -> dict[StreamKey, Intervals]:

@@ -252,7 +252,7 @@ class CatchUp:
             if not has_capacity or self._must_wait_for_crl(stored):
                 self._mark_blocked()
                 break
-            due = Intervals.of(self.keyless.pop_due(stored.at, stored.next_at - 1))
+            due = self.keyless.pop_bundle(stored)
             if stored.bundle.is_chunk:
                 self._consume_chunk(stored, is_retry=True)
             else:
@@ -444,7 +444,7 @@ class CatchUp:
             if isinstance(self.subscription, OrderedSubscription):
                 # It gets the whole bundle at once, and never gets a message after its gap.
                 offsets = [whole] if offsets and missing[ref] else []
-            self.keyless.add(ref, offsets, is_awaited=missing[ref])
+            self.keyless.add(ref, stored, offsets, is_awaited=missing[ref])
         return awaited_topics
 
     def _is_due(self, stored: StoredBundle, awaited: Sequence[str], *, is_retry: bool) -> bool:
@@ -490,7 +490,8 @@ class CatchUp:
         if not missing:
             return False
         ref, is_awaited = missing[0]
-        self.keyless.add(ref, [(each.at, each.at) for each in chunks], is_awaited=is_awaited)
+        for each in chunks:
+            self.keyless.add(ref, each, [(each.at, each.at)], is_awaited=is_awaited)
         return is_awaited
 
     def preload_chunks(self, chunks: Sequence[StoredBundle]) -> None:

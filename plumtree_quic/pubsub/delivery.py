@@ -31,6 +31,7 @@ from plumtree_quic.errors import (
 )
 from plumtree_quic.ids import MemberKey, member_key
 from plumtree_quic.intervals import Intervals
+from plumtree_quic.messages.absences import Unread
 from plumtree_quic.messages.keys import KeyRef
 from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.observe.clock_skew import ClockSkewDetector
@@ -134,8 +135,8 @@ class Delivery(Feature):
             live_chunks=self._reassembler.chunks,
             on_missed=on_missed,
         )
-        # How to continue with each bundle that waits for a key.
-        self._deferred: dict[StoredBundle, Callable[[], None]] = {}
+        # How to continue with each bundle that waits for a key, and the topics that wait.
+        self._deferred: dict[StoredBundle, tuple[Callable[[], None], set[str]]] = {}
         self.reordering = Reordering(
             local_key=self.local_key,
             streams=streams,
@@ -159,7 +160,8 @@ class Delivery(Feature):
     def deliver(self, stored: StoredBundle) -> None:
         """Deliver a bundle's messages. Raises WireError if it is malformed."""
         if stored in self._deferred:
-            self._deferred.pop(stored)()
+            resume, _ = self._deferred.pop(stored)
+            resume()
             return
         bundle = stored.bundle
         if stored.at:
@@ -285,15 +287,16 @@ class Delivery(Feature):
         self.ordering.schedule_release()
 
     def _notify_delegate(self, stored: StoredBundle, messages: Sequence[Message]) -> None:
-        if self.delegate_restriction is None or not self.delegate_restriction.excludes(stored):
-            for message in messages:
-                self._callbacks.call("on_deliver", message)
+        if self.delegate_restriction is not None:
+            messages = self.delegate_restriction.select(stored, messages)
+        for message in messages:
+            self._callbacks.call("on_deliver", message)
 
     def defer(self, stored: StoredBundle, resume: Callable[[], None]) -> set[str]:
         """Return a bundle's topics that wait for a key. If any does, `resume` is called later."""
         topics = self.key_client.defer(stored)
         if topics:
-            self._deferred[stored] = resume
+            self._deferred[stored] = (resume, topics)
         return topics
 
     def is_deferred(self, stored: StoredBundle) -> bool:
@@ -445,8 +448,31 @@ class Delivery(Feature):
             return [
                 each.lowest for each in (catch_up.keyless.awaited, catch_up.keyless.due) if each
             ]
+        return [stored.at for stored, _ in self._deferred_for(subscription)]
+
+    def keyless_seqs(self, subscription: AnySubscription) -> list[Unread] | None:
+        """Return those messages, or None if it also has yet to read again some that it had lost."""
+        if (catch_up := self.subscriptions.catch_up_for(subscription)) is not None:
+            keyless = catch_up.keyless
+            if not all(keyless.awaited.covers(*span) for span in keyless.due.ranges()):
+                return None
+            streams = keyless.awaited_seqs.items()
+            return [Unread(key, *span) for key, seqs in streams for span in seqs.ranges()]
+        entries = []
+        for stored, topics in self._deferred_for(subscription):
+            bundle = stored.bundle
+            spans = [bundle.whole_range]
+            if not (bundle.is_chunk or isinstance(subscription, OrderedSubscription)):
+                seqs = enumerate(wire.topics_of(bundle), bundle.first)
+                spans = [(seq, seq) for seq, topic in seqs if topic in topics]
+            entries += [Unread((bundle.origin, bundle.epoch), *span) for span in spans]
+        return entries
+
+    def _deferred_for(self, subscription: AnySubscription) -> list[tuple[StoredBundle, set[str]]]:
         return [
-            each.at for each in self._deferred if any(map(subscription.matches, each.bundle.topics))
+            (stored, topics)
+            for stored, (_, topics) in self._deferred.items()
+            if any(map(subscription.matches, topics))
         ]
 
     @property

@@ -17,7 +17,6 @@ import attrs
 from plumtree_quic import structs
 from plumtree_quic.api.buffer import MessageBuffer
 from plumtree_quic.api.message import Message
-from plumtree_quic.ids import member_key
 from plumtree_quic.intervals import Intervals, to_ranges
 from plumtree_quic.messages.absences import MAX_BACKLOGS, Started, SubscriberName, Unread
 from plumtree_quic.pubsub.delivery import Delivery
@@ -28,9 +27,10 @@ from plumtree_quic.pubsub.subscription import (
     count_read,
     held_messages,
     reordered_messages,
+    set_paused,
 )
 from plumtree_quic.resume.position import Position
-from plumtree_quic.resume.readers import Ranges, Reader, Readers, Reread, entries_of
+from plumtree_quic.resume.readers import Ranges, Reader, Readers, Reread, entries_of, stream_of
 from plumtree_quic.store.contract import StreamKey
 
 # An iterator that has closed this shortly before the stop resumes in the next process.
@@ -135,10 +135,6 @@ class _Closed:
     is_transient: bool = False
 
 
-def _stream_of(message: Message) -> StreamKey:
-    return member_key(message.origin), message.epoch
-
-
 @attrs.define(eq=False, repr=False)
 class Backlogs:
     """The backlogs of one running node.
@@ -154,6 +150,7 @@ class Backlogs:
     _has_store: bool
     stopping_at: float = attrs.field(default=inf, init=False)
     _iterators: dict[SubscriberName, _Closed] = attrs.field(factory=dict, init=False)
+    _paused: list[AnySubscription] = attrs.field(factory=list, init=False)
     # See `Restarts.first_repeated`, as of the last `collect`.
     _first_repeated: dict[StreamKey, int] = attrs.field(factory=dict, init=False)
     _closed: dict[AnySubscription, _Closed] = attrs.field(factory=dict, init=False)
@@ -175,7 +172,7 @@ class Backlogs:
         delivery = self._delivery
         incomplete = delivery.incomplete_for(subscription) if self._has_store else ()
         # A part of the previous process's backlog may still be on its way.
-        outstanding = delivery.restarts.outstanding() if reader.backlog else {}
+        outstanding = self._outstanding() if reader.backlog else {}
         missing = [
             Unread(each.stream, *span)
             for each in (reader.backlog.unread if reader.backlog else ())
@@ -197,6 +194,13 @@ class Backlogs:
             is_live=delivery.subscriptions.catch_up_for(subscription) is None,
             closed_at=time.monotonic(),
         )
+
+    def _outstanding(self) -> Ranges:
+        """Return what is being fetched from the peers, or lacks a chunk or a key."""
+        restarts = self._delivery.restarts
+        incomplete = [] if self._position.undelivered.is_durable else self._delivery.incomplete()
+        arrived = restarts.arrived_since(restarts.seen(incomplete)) if incomplete else ()
+        return to_ranges([*entries_of(restarts.outstanding()), *arrived])
 
     # --- iterators --------------------------------------------------------------------------------
 
@@ -234,6 +238,20 @@ class Backlogs:
                 return
             size -= oldest.buffer.pending_bytes
             del self._iterators[name]
+
+    def pause_iterators(self) -> None:
+        """Let the application read no more, because the next process gets the same messages."""
+        for subscription, reader in self._readers:
+            options = reader.options
+            is_iterator = options.subscriber is None and not options.is_client
+            if is_iterator and reader.can_resume and subscription.is_open:
+                set_paused(subscription, True)
+                self._paused.append(subscription)
+
+    def resume_iterators(self) -> None:
+        """Undo `pause_iterators`, for a program that drains them once its node has stopped."""
+        while self._paused:
+            set_paused(self._paused.pop(), False)
 
     def _of_iterators(self, first_missed: Mapping[StreamKey, int]) -> Iterator[Unfinished]:
         delivery = self._delivery
@@ -273,7 +291,9 @@ class Backlogs:
         reader = self._readers.get(subscription)
         return reader is not None and reader.can_resume
 
-    def note_end(self, subscription: AnySubscription, offset: int, held: list[Message]) -> None:
+    def note_end(
+        self, subscription: AnySubscription, offset: int, held: list[Message], keyless: list[Unread]
+    ) -> None:
         """Note the store offset at which a subscriber is about to close, if it can resume.
 
         What it holds back must not run ahead of the messages that only the next process will get.
@@ -281,6 +301,7 @@ class Backlogs:
         if (reader := self._readers.get(subscription)) is not None and reader.can_resume:
             closed = self._closed[subscription] = self._close(subscription, reader, offset)
             closed.unstarted = held + reordered_messages(subscription, remove=True)
+            closed.missing += keyless
 
     def take(
         self,
@@ -335,7 +356,7 @@ class Backlogs:
         taken = list(closed.unstarted)
         given_up: list[Message] = []
         for message in closed.started() if closed.started else ():
-            key = (_stream_of(message), message.seq)
+            key = (stream_of(message), message.seq)
             is_hung = key in stops and time.monotonic() - message.received_at > MAX_REDELIVERED_S
             stops[key] = stops.get(key, 0) + 1
             (given_up if is_hung or stops[key] >= MAX_STOPS else taken).append(message)
@@ -363,29 +384,37 @@ class Backlogs:
             given_up=given_up,
         )
 
+    def received_by_delegate(self) -> tuple[Unread, ...]:
+        """Return what `on_deliver` has got beyond its node's position, as of the last `collect`."""
+        seen = self._delivery.restarts.seen(self._delivery.incomplete())
+        return tuple(islice(self._repeated(seen), MAX_RECEIVED_RANGES))
+
+    def _repeated(self, seen: Ranges) -> Iterator[Unread]:
+        for key, first in self._first_repeated.items():
+            if (seqs := seen.get(key)) is not None and key[0] != self._delivery.local_key:
+                yield from (Unread(key, *span) for span in seqs.within(first, seqs.highest))
+
     def _received(self, closed: _Closed, first_missed: Mapping[StreamKey, int]) -> Iterator[Unread]:
         """Yield what a subscription has got beyond its node's position.
 
         It may have stayed open longer than the subscribers, or have passed a missing message.
         """
-        is_fifo = closed.reader.options.is_ordered
-        for key, first in self._first_repeated.items() if closed.is_live else ():
-            seqs = closed.seen.get(key)
-            if seqs is None or key[0] == self._delivery.local_key:
-                continue
-            if not is_fifo:
-                yield from (Unread(key, *span) for span in seqs.within(first, seqs.highest))
+        for each in self._repeated(closed.seen) if closed.is_live else ():
+            if not closed.reader.options.is_ordered:
+                yield each
                 continue
             # In FIFO order, what follows a missing message must come again after it.
-            is_in_order = closed.is_open or not self._position.is_held_up(key[0])
-            start = first_missed.get(key, 1)
-            if is_in_order and seqs.covers(start, start):
-                yield Unread(key, start, seqs.end_of(start))
+            is_in_order = closed.is_open or not self._position.is_held_up(each.stream[0])
+            if (
+                is_in_order
+                and each.first <= (start := first_missed.get(each.stream, 1)) <= each.last
+            ):
+                yield each._replace(first=start)
 
     def _to_ranges(
         self, messages: Iterable[Message], more: Iterable[Unread] = ()
     ) -> dict[StreamKey, Intervals]:
         last_chunk = self._delivery.restarts.last_chunk
-        streams = ((_stream_of(each), each.seq) for each in messages)
+        streams = ((stream_of(each), each.seq) for each in messages)
         entries = (Unread(key, seq, last_chunk(key, seq)) for key, seq in streams)
         return to_ranges(chain(entries, more))

@@ -28,6 +28,7 @@ therefore not needed:
   `on_gap`, and groups that had another replica meanwhile.
 """
 
+import time
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
@@ -63,7 +64,13 @@ class Consumers:
     _declared: "dict[tuple[Group, StreamKey], bool]" = attrs.field(factory=dict)
 
     def __attrs_post_init__(self) -> None:
-        self._driver.restarts.has_replica = lambda: any(True for _ in self._queues)
+        self._driver.restarts.watch_history(self._on_history)
+
+    def _on_history(self, bundle: Bundle) -> None:
+        """No subscriber gets it, but a group's later jobs must not overtake those that it has."""
+        if (origin := self._driver.streams.origin_id(bundle.origin)) is not None:
+            for group in self._queues:
+                group.history.skip(bundle, origin, time.monotonic())
 
     def on_bundle(self, bundle: Bundle) -> None:
         """Note the declarations of a publisher, which may be gone by the time a gap is counted."""
@@ -103,7 +110,7 @@ class Consumers:
         """
         resumption = self._resumption
         return (
-            resumption.is_outage_needed()
+            resumption.is_outage_needed(stream, gaps)
             or self._is_archive()
             or self._has_durable_subscription()
             or self._is_keeper(stream, gaps)

@@ -23,7 +23,7 @@ from plumtree_quic.messages.absences import Unread
 from plumtree_quic.pubsub.delivery import Delivery
 from plumtree_quic.pubsub.subscribers import Subscribers
 from plumtree_quic.pubsub.subscription import AnySubscription
-from plumtree_quic.resume.readers import Ranges
+from plumtree_quic.resume.readers import Ranges, stream_of
 from plumtree_quic.resume.starting import Resumption
 from plumtree_quic.resume.undelivered import Undelivered
 from plumtree_quic.store.contract import StreamKey
@@ -55,14 +55,15 @@ class Position:
 
     def take(
         self,
-        on_end: Callable[[AnySubscription, int, list[Message]], None] | None,
+        on_end: Callable[[AnySubscription, int, list[Message], list[Unread]], None] | None,
         *,
         can_rewind: bool,
     ) -> None:
         """Take the position. Close the subscribers next, without yielding.
 
         Args:
-            on_end: called with each subscriber's subscription, store offset and held messages.
+            on_end: called with each subscriber's subscription and store offset, and with the
+                earlier messages that it holds back or lacks a key for.
             can_rewind: whether the next process can get the messages that are held back.
         """
         delivery = self._delivery
@@ -70,14 +71,20 @@ class Position:
 
         def next_offset_of(subscription: AnySubscription) -> int:
             held: list[Message] = []
+            keyless: list[Unread] = []
             if can_rewind and subscription not in with_own_start:
                 reader = self._resumption.readers.get(subscription)
                 has_backlog = on_end is not None and reader is not None and reader.can_resume
+                keyless += delivery.keyless_seqs(subscription) or ()
                 offset = self.undelivered.suspend(subscription, held if has_backlog else None)
+                if not self.undelivered.has_store:  # the position precedes the others
+                    is_inherited = self._resumption.is_inherited
+                    held = [each for each in held if is_inherited(stream_of(each), each.seq)]
+                    keyless = []
             else:
                 offset = delivery.next_offset_of(subscription)
             if on_end is not None:
-                on_end(subscription, offset, held)
+                on_end(subscription, offset, held, keyless)
             return offset
 
         self._note_held_up()
@@ -96,7 +103,9 @@ class Position:
 
     def _note_held_up(self) -> None:
         for origin, epoch, seq in self.undelivered.held_up():
-            self._held_from[origin, epoch] = min(seq, self._held_from.get((origin, epoch), seq))
+            # An inherited message stays in its backlog, because finished ones can follow it.
+            if not self._resumption.is_inherited(key := (origin, epoch), seq):
+                self._held_from[key] = min(seq, self._held_from.get(key, seq))
 
     def is_held_up(self, origin: MemberKey) -> bool:
         """Whether a message of `origin` has been held up in the shutdown."""

@@ -11,6 +11,7 @@ from plumtree_quic import structs
 from plumtree_quic.api.message import Message
 from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.config.patterns import Topic
+from plumtree_quic.ids import member_key
 from plumtree_quic.intervals import Intervals, to_ranges
 from plumtree_quic.messages.absences import (
     MAX_ABSENCE_TOPICS,
@@ -25,6 +26,9 @@ from plumtree_quic.store.contract import StoredBundle, StreamKey
 
 Ranges = Mapping[StreamKey, Intervals]
 """Sequence numbers by stream."""
+
+DELEGATE = SubscriberName(digest_of("on_deliver"), digest_of(""))
+"""The name of the backlog that only lists what `Delegate.on_deliver` has received."""
 
 
 @structs.define(eq=False)
@@ -78,6 +82,11 @@ class Reader:
             return subscriber.has_on_gap
         # The node cannot tell whether a client acts on the gaps that it forwards.
         return self.options.on_gap is not None and not self.options.is_client
+
+
+def stream_of(message: Message) -> StreamKey:
+    """Return the stream that a message belongs to."""
+    return member_key(message.origin), message.epoch
 
 
 def entries_of(ranges: Ranges) -> Iterator[Unread]:

@@ -38,6 +38,7 @@ from plumtree_quic.messages.signed import Range
 from plumtree_quic.pubsub.delivery import Delivery
 from plumtree_quic.pubsub.subscription import AnySubscription
 from plumtree_quic.resume.readers import (
+    DELEGATE,
     Ranges,
     Reader,
     Readers,
@@ -62,7 +63,10 @@ def _overlap(seqs: Intervals | None, ranges: Sequence[Range]) -> list[Range]:
 
 
 def _can_inherit(reader: Reader, absence: Absence) -> bool:
-    return reader.is_owed_outage and set(absence.topics).issuperset(topics_of([reader]))
+    # Beyond a mesh, the first neighbor may have only an estimate, which names no topics.
+    is_estimate = absence.purpose is Purpose.OFFER and not absence.is_exact
+    has_topics = is_estimate or set(absence.topics).issuperset(topics_of([reader]))
+    return reader.is_owed_outage and has_topics
 
 
 @attrs.define(eq=False, repr=False)
@@ -101,6 +105,10 @@ class Resumption(Feature):
     _absence: Absence | None = attrs.field(default=None, init=False)
     _is_long: bool = attrs.field(default=False, init=False)
     reserved: Ranges = attrs.field(factory=dict, init=False)
+    # The messages of the backlogs that precede the previous process's position.
+    _earlier: Ranges = attrs.field(factory=dict, init=False)
+    # The messages of the outage that the previous process has passed to `on_deliver`.
+    _delegated: Ranges = attrs.field(factory=dict, init=False)
     # Each backlog's messages that would have to be reported if they were lost.
     _unreported: dict[Backlog, int] = attrs.field(factory=dict, init=False)
     _claim_deadline: float = attrs.field(default=inf, init=False)
@@ -214,6 +222,10 @@ class Resumption(Feature):
             missed.get(each.stream, Intervals()).remove(each.first, each.last)
         return to_ranges([*backlog.unread, *entries_of(missed)])
 
+    def is_inherited(self, stream: StreamKey, seq: int) -> bool:
+        """Whether a message precedes the previous process's position, so only a backlog has it."""
+        return stream in self._earlier and seq <= self._earlier[stream].highest
+
     def _gets_outage(self, reader: Reader) -> bool:
         if not self._is_long:
             return True
@@ -279,7 +291,9 @@ class Resumption(Feature):
         )
         missed = absence.positions if is_wanted else ()
         self.outage = to_ranges(missed)
-        self._inherit(absence.backlogs)
+        self._inherit([each for each in absence.backlogs if each.name != DELEGATE])
+        delegated = (each.received for each in absence.backlogs if each.name == DELEGATE)
+        self._delegated = to_ranges(next(delegated, ()))
         for _, reader in readers:
             reader.backlog = None
             if self._gets_outage(reader):
@@ -288,15 +302,17 @@ class Resumption(Feature):
             self._abandon_unclaimed()
         unread = [each for backlog in self._unreported for each in backlog.unread]
         wanted = to_ranges([*missed, *unread])
-        reserved = to_ranges([*missed, *unread])
-        for each in () if self._is_long else missed:
-            if each.stream in reserved:
-                reserved[each.stream].remove(each.first, wanted[each.stream].highest)
-        self.reserved = {key: seqs for key, seqs in reserved.items() if seqs}
+        earlier = to_ranges(unread)
+        for each in (each for each in missed if each.stream in earlier):
+            earlier[each.stream].remove(each.first, wanted[each.stream].highest)
+        self._earlier = {key: seqs for key, seqs in earlier.items() if seqs}
+        self.reserved = wanted if self._is_long else self._earlier
         for subscription, reader in readers:
             self._restrict(subscription, reader)
-        restriction = Refetched(self.outage, {}, self.reserved) if self.reserved else None
-        self._delivery.delegate_restriction = restriction
+        restriction = Refetched(self.outage, {}, self.reserved, self._delegated)
+        self._delivery.delegate_restriction = (
+            restriction if self.reserved or self._delegated else None
+        )
         if absence.is_exact:
             self._expects_absence_until = -inf
         self._update_startup_log()
@@ -312,8 +328,11 @@ class Resumption(Feature):
         for backlog in self._unreported:
             lost = _overlap(to_ranges(backlog.unread).get(stream), ranges)
             self._abandon(backlog, Intervals.of(lost).size, "no peer has them anymore")
-        if missed := _overlap(self.outage.get(stream), ranges):
-            self.on_lost(stream, missed)
+        missed = _overlap(self.outage.get(stream), ranges)
+        delegated = self._delegated.get(stream) or Intervals()
+        new = [part for span in missed for part in delegated.missing(*span)]
+        for part in filter(None, (_overlap(delegated, missed), new)):
+            self.on_lost(stream, part)
         return Intervals.of(missed).size
 
     # --- losses -----------------------------------------------------------------------------------
@@ -323,11 +342,17 @@ class Resumption(Feature):
         seqs = self.outage.get(stream)
         return seqs is not None and all(seqs.covers(last, last) for _, last in gaps)
 
-    def is_outage_needed(self) -> bool:
-        """Whether the delegate or a subscription relies on getting every message of the outage."""
+    def is_outage_needed(self, stream: StreamKey, gaps: Sequence[Range]) -> bool:
+        """Whether the delegate or a subscription relies on getting these messages of the outage."""
         has_late_reader = self._has_strict.get(False, False) and not self._is_long
         has_subscriber = self._has_strict.get(True, False)
-        return self._delivery.has_on_deliver or has_subscriber or has_late_reader
+        seqs = self._delegated.get(stream) or Intervals()
+        is_delegated = all(seqs.covers(*gap) for gap in gaps)
+        return (
+            has_subscriber
+            or has_late_reader
+            or (self._delivery.has_on_deliver and not is_delegated)
+        )
 
     def is_last_replica(self, group_handler: str) -> bool:
         """Whether a group has had no other replica since this node stopped."""

@@ -32,7 +32,7 @@ from plumtree_quic.pubsub.subscribers import Subscribers
 from plumtree_quic.resume.backlogs import Backlogs, Unfinished
 from plumtree_quic.resume.bookmark import set_bookmark
 from plumtree_quic.resume.position import Position
-from plumtree_quic.resume.readers import entries_of, topics_of
+from plumtree_quic.resume.readers import DELEGATE, entries_of, topics_of
 from plumtree_quic.resume.starting import Resumption
 from plumtree_quic.resume.undelivered import Undelivered
 from plumtree_quic.runtime.feature import Feature, Tick
@@ -67,6 +67,9 @@ class Stopping(Feature):
 
     Args:
         has_instance_name: whether the next process may have another name.
+
+    Attributes:
+        has_backlog: whether a neighbor must take messages for this node's own subscriptions.
     """
 
     def __init__(
@@ -97,6 +100,7 @@ class Stopping(Feature):
         # How many of the messages that the peers were given count if they are lost.
         self._sent_count = 0
         self._has_old_neighbor = False
+        self.has_backlog = False
         resumption.before_close = self.backlogs.on_closed
         if not self._is_durable:
             self._restarts.keep_unread(self.backlogs.unread_s)
@@ -160,6 +164,7 @@ class Stopping(Feature):
         topics = topics_of(owed)
         if self._restarts.send_absence(first_missed, backlogs, topics, is_durable=self._is_durable):
             self._sent_count = sum(each.message_count for each in backlogs)
+            self.has_backlog = any(each.unread for each in backlogs)
             self._has_old_neighbor = self._restarts.has_old_neighbor
 
     def finish(self) -> None:
@@ -167,6 +172,7 @@ class Stopping(Feature):
         if self._is_durable:
             return
         self._restarts.send_checkpoint(self.position.first_missed())
+        self.backlogs.pause_iterators()
         readers = self._resumption.readers
         if self._delivery.has_on_deliver or any(
             each.is_open and reader.can_resume for each, reader in readers
@@ -189,6 +195,10 @@ class Stopping(Feature):
             spare -= len(backlog.unread) - len({entry.stream for entry in backlog.unread})
             if backlog.range_count or each.reader.options.subscriber is None:
                 candidates.append(backlog)
+        if self._delivery.has_on_deliver and (received := self.backlogs.received_by_delegate()):
+            candidates.append(
+                Backlog(DELEGATE, is_shared=False, message_count=0, unread=(), received=received)
+            )
         backlogs: list[Backlog] = []
         room = MAX_BACKLOG_RANGES
         for backlog in sorted(carried + candidates, key=lambda each: bool(each.left_ms)):
@@ -226,6 +236,7 @@ class Stopping(Feature):
     def find_in_store(self) -> None:
         """Start looking up the store offset at which each backlog begins."""
         if self._store is not None:
+            self.backlogs.pause_iterators()
             for unfinished in self._collect({}):
                 for unread in unfinished.ranges(0):
                     self._read(unfinished, unread, is_first=True)

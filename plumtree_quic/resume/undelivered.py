@@ -1,11 +1,8 @@
 """Leaves the messages that a stopping node cannot deliver yet to its next process.
 
-They are incomplete, wait for a key, or are held back by a FIFO subscription. With a store, the
-bookmark rewinds the subscribers to them. Unless that store is on disk, the node's position in
-each stream precedes them. Those that have waited so long that they may be lost anyway are reported.
-
-A FIFO subscription of the next process also gets the later messages of that publisher again. With a
-store on disk, every subscription gets those of all publishers.
+They are incomplete, wait for a key, or are held back by a FIFO subscription. With a store, they
+join a subscriber's backlog. Unless that store is on disk, the node's position in each stream
+precedes them. Those that have waited so long that they may be lost anyway are reported.
 """
 
 import time
@@ -35,7 +32,7 @@ class Undelivered:
     """The undelivered messages of a node that is leaving."""
 
     _delivery: Delivery
-    _has_store: bool
+    has_store: bool
     # Whether the store, and so the bookmark, outlives this process.
     is_durable: bool
     # When the oldest message that `suspend` has discarded arrived.
@@ -47,15 +44,18 @@ class Undelivered:
     def suspend(self, subscription: AnySubscription, backlog: list[Message] | None = None) -> int:
         """Discard what a subscription can get again. Return the offset at which to resume.
 
-        With a store, held messages go to `backlog` if it is given, so that they rewind no others.
+        Held messages go to `backlog` if it is given, so that they rewind no others in the store.
+        The caller then adds the keyless ones too.
         """
         delivery = self._delivery
-        offsets = [delivery.next_offset_of(subscription), *delivery.keyless_offsets(subscription)]
+        offsets = [delivery.next_offset_of(subscription)]
+        if backlog is None or delivery.keyless_seqs(subscription) is None:
+            offsets += delivery.keyless_offsets(subscription)
         held = self._resumable(subscription)
         if held and isinstance(subscription, OrderedSubscription):
             self._since = min(self._since, *(each.arrived_at for each in held))
             origins = dict.fromkeys(each.origin for each in held)
-            if backlog is None or not self._has_store:
+            if backlog is None:
                 offsets += [each.offset for each in held]
             else:
                 messages = held_messages(subscription)
@@ -72,7 +72,7 @@ class Undelivered:
         arrivals: dict[MemberKey, float] = {}
         for each in held:
             arrivals[each.origin] = min(each.arrived_at, arrivals.get(each.origin, inf))
-        if not self._has_store:
+        if not self.has_store:
             # A node does not deliver the messages of its earlier processes.
             arrivals.pop(self._delivery.local_key, None)
         now = time.monotonic()
@@ -119,7 +119,7 @@ class Undelivered:
         return [
             each
             for each in registry
-            if self._has_store
+            if self.has_store
             and not feeds_group(each)
             and not ((catch_up := registry.catch_up_for(each)) and catch_up.name)
         ]
@@ -127,7 +127,7 @@ class Undelivered:
     @property
     def has_reader_without_bookmark(self) -> bool:
         """Whether a message that is stored now, but not delivered, would be lost to a reader."""
-        return bool(self._without_bookmark()) or (self._has_store and self._delivery.has_on_deliver)
+        return bool(self._without_bookmark()) or (self.has_store and self._delivery.has_on_deliver)
 
     def is_reader_waiting(self) -> bool:
         """Whether such a reader waits for a key or a message that is likely to arrive."""
@@ -135,7 +135,7 @@ class Undelivered:
 
     def _lacks_key(self) -> bool:
         delivery = self._delivery
-        if self._has_store and delivery.has_on_deliver and delivery.key_client.waiting:
+        if self.has_store and delivery.has_on_deliver and delivery.key_client.waiting:
             return True
         return any(map(delivery.keyless_offsets, self._without_bookmark()))
 
@@ -145,7 +145,7 @@ class Undelivered:
         if not (is_announced or self.is_durable):
             delivery.subscriptions.count_gaps(self._suspended_count)
             return
-        if not self._has_store:
+        if not self.has_store:
             for subscription in delivery.subscriptions.ordered():
                 self.suspend(subscription)
         if not self._lacks_key():

@@ -4,7 +4,9 @@ import asyncio
 
 import pytest
 
+from plumtree_quic import PlumtreeConfig
 from plumtree_quic.driver.streams import Streams
+from plumtree_quic.messages.broadcast import Digest
 from plumtree_quic.resume.undelivered import HOLD_GRACE_S
 from plumtree_quic.testing import cluster
 from tests.pubsub.test_checkpoints import withhold_message
@@ -17,7 +19,7 @@ from tests.pubsub.test_graceful import (
     readers,
 )
 from tests.pubsub.test_missing_keys import withhold_key
-from tests.rigs.private import virtual
+from tests.rigs.private import filter_frames, virtual
 
 pytestmark = pytest.mark.slow
 
@@ -115,3 +117,40 @@ async def test_fifo_iterator_does_not_repeat_a_message_whose_key_arrives_during_
         assert reader.received == [b"secret", b"slow"]
         await reader.start(settle_s=SETTLE_S)
         assert (reader.received, reader.alarms) == ([b"secret", b"slow"], [])
+
+
+@pytest.mark.parametrize("order", [{}, {"order": "fifo"}], ids=list)
+@virtual
+async def test_publishers_next_process_does_not_overtake_an_outage_that_is_offered_late(order):
+    async def read(message):
+        received.append(message.payload)
+
+    async def start_reader():
+        node = net.node("r")
+        node.subscriber("news", read, **order)
+        await node.start()
+        return node
+
+    received = []
+    async with cluster(1, config=PlumtreeConfig()) as net:
+        reader = await start_reader()
+        async with net.node("p") as publisher:
+            await asyncio.sleep(3)
+            await publisher.broadcast(b"1", "news")
+            await asyncio.sleep(1)
+            await reader.__aexit__(None, None, None)
+            await publisher.broadcast(b"2", "news")
+        await asyncio.sleep(150)
+        async with net.node("p") as publisher:
+            await asyncio.sleep(3)
+            reader = await start_reader()
+            # Only the sync that supplies the baseline is answered for now.
+            allow = filter_frames(
+                reader, lambda _, each: type(each) is not Digest or each.round < 2
+            )
+            await asyncio.sleep(0.5)
+            await publisher.broadcast(b"3", "news")
+            await asyncio.sleep(0.3)
+            allow()
+            await asyncio.sleep(30)
+    assert received == [b"1", b"2", b"3"]

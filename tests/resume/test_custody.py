@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import time
 from collections import Counter
 from random import Random
 
@@ -10,7 +11,7 @@ import pytest
 
 from plumtree_quic import Delegate, MemoryStore, PlumtreeConfig
 from plumtree_quic.messages.absences import Keep
-from plumtree_quic.messages.broadcast import Repair
+from plumtree_quic.messages.broadcast import Chunk, Repair
 from plumtree_quic.resume.backlogs import MAX_REDELIVERED_S, MAX_STOPS
 from plumtree_quic.testing import cluster
 from plumtree_quic.wire import parse_bundle
@@ -270,6 +271,25 @@ async def test_last_holder_waits_for_a_successor_that_is_still_fetching(name):
 
 
 @virtual
+async def test_keeping_messages_for_another_service_does_not_prolong_a_stop():
+    async def time_stop(node):
+        started_at = time.monotonic()
+        await stop(node)
+        return time.monotonic() - started_at
+
+    async with site_of() as site:
+        site.net.delay(0.05)
+        web, first, second = [await site.start(name) for name in ("web", "first", "second")]
+        plain_s = await time_stop(first)
+        await stop(await site.start("billing", site.handle))
+        await publish(web)
+        await asyncio.sleep(1)
+        assert await time_stop(second) == pytest.approx(plain_s, abs=0.01)  # in virtual time
+        await site.resume("billing")
+        assert (site.handled, site.alarms) == (ORDERS, {})
+
+
+@virtual
 async def test_silent_neighbor_is_passed_over():
     async with site_of(attrs.evolve(CONFIG, shutdown_timeout=10)) as site:
         web = await site.start("web")
@@ -280,6 +300,19 @@ async def test_silent_neighbor_is_passed_over():
         await stop(billing)
         await asyncio.sleep(CLAIM_WINDOW_S + 20)
         assert site.alarms == {("second", "messages_unclaimed"): len(ORDERS)}
+
+
+@virtual
+async def test_stop_that_has_waited_for_crashed_neighbors_hands_over_to_a_live_one():
+    async with site_of(PlumtreeConfig(shutdown_timeout=5)) as site:
+        crashed = [await site.start(f"crashed{number}") for number in range(4)]
+        web, _ = await site.start("web"), await site.start("keeper")
+        await stop(await site.start("billing", site.handle))
+        for node in crashed:
+            site.net.crash(node)
+        await publish(web)
+        await stop(web)
+        assert site.alarms == {}
 
 
 @virtual
@@ -349,6 +382,32 @@ async def test_new_instance_inherits_when_its_whole_identity_was_down(peer_count
         assert (site.handled, site.alarms) == (ORDERS, {})
 
 
+@pytest.mark.parametrize("has_backlog", [False, True])
+@virtual
+async def test_new_instance_inherits_the_outage_through_any_member_of_an_overlay(has_backlog):
+    async with cluster(20, config=CONFIG) as net:
+        site, web = Site(net), net[0]
+        billing = await site.start("billing#a", site.handle)
+        await asyncio.sleep(10)
+        neighbors = inside.driver(billing).core.broadcasts.links.by_peer
+        stranger = next(each for each in net if each.id not in [*neighbors, billing.id])
+        await publish(web, ORDERS[: 10 * has_backlog])
+        await asyncio.sleep(5)
+        await stop(billing)
+        await publish(web, ORDERS[10:])
+        await asyncio.sleep(5)
+        addresses, _ = net._harness._allocate_addresses("billing#b")
+        net._harness._allocate_addresses = lambda _: (addresses, [stranger.address])
+        await site.resume("billing#b")
+        assert site.handled == ORDERS[10:]
+        # Nothing has claimed the backlog, so its custodian will report it.
+        custodies = (inside.driver(each).core.broadcasts.custody for each in net[:20])
+        stops = [stop for each in custodies for stop in each.entrusted.values()]
+        assert [(each.backlog_size, each.is_claimed) for each in stops] == [
+            (10, False)
+        ] * has_backlog
+
+
 @virtual
 async def test_job_of_the_same_identity_does_not_prevent_the_inheritance():
     async with site_of() as site:
@@ -398,6 +457,43 @@ async def test_concurrent_subscriber_gets_only_what_it_had_not_finished(has_disk
         await site.start("billing", handle, store=disk, concurrency=4)
         assert sorted(site.handled) == sorted((each, each in (b"3", b"7")) for each in ORDERS)
         assert not site.alarms
+
+
+@pytest.mark.parametrize("cause", ["order", "chunk"])
+@pytest.mark.parametrize("has_store", [False, True])
+@virtual
+async def test_stop_with_a_part_of_the_inherited_backlog_repeats_nothing(cause, has_store):
+    async def handle(message):
+        if message.payload != b"quick":
+            await site.is_open.wait()
+        site.handled.append(message.payload)
+
+    def is_passed(_, frame):
+        return not isinstance(frame, Repair | Chunk) or frame.bundle.first != 2
+
+    def options():
+        store = MemoryStore() if has_store else None
+        order = "fifo" if cause == "order" else "unordered"
+        return {"store": store, "order": order, "key": lambda each: each.payload, "concurrency": 9}
+
+    sent = [b"0", bytes(200_000 if cause == "chunk" else 1), b"2", b"quick"]
+    async with site_of() as site:
+        web = await site.start("web")
+        billing = await site.start("billing", handle, **options())
+        for payload in sent:
+            await web.broadcast(payload, "orders")
+            await asyncio.sleep(0.1)
+        await stop(billing)
+        billing = site.net.node("billing", store=(settings := options()).pop("store"))
+        billing.subscriber("orders", handle, **settings)
+        await billing.start()
+        filter_frames(billing, is_passed)
+        await asyncio.sleep(1.8)
+        await stop(billing)
+        site.is_open.set()
+        await site.start("billing", handle, **options())
+        await asyncio.sleep(10)
+        assert (sorted(site.handled), site.alarms) == (sorted(sent), {})
 
 
 @virtual

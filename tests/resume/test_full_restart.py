@@ -11,6 +11,7 @@ from tests.rigs.copies import Disk, Vault
 from tests.rigs.default_groups import KINDS, LAN, DefaultShop, open_shop
 from tests.rigs.durable import key_of
 from tests.rigs.private import virtual
+from tests.rigs.workers import Worker
 
 pytestmark = pytest.mark.slow
 
@@ -166,6 +167,43 @@ async def test_store_that_starts_late_repeats_no_finished_job(offset_s):
             await shop.publish(2)
             await asyncio.sleep(15)
             assert_exact(shop)
+
+
+@virtual
+async def test_subscriber_beside_a_replica_does_not_repeat_declared_jobs():
+    async def audit(message):
+        audited.append(message.payload)
+
+    async def start_worker(name):
+        node = shop.node(name)
+        node.subscriber("orders", audit)
+        shop.replicas.append(Worker(node, "orders", work=shop._work, **shop.options))
+        await node.start()
+        await asyncio.sleep(5)
+
+    async def start_web():
+        shop.web = shop.node("web", store=disk)
+        shop.web.keep_for("g", topics="orders", replicas="/node/billing")
+        await shop.web.start()
+        await asyncio.sleep(5)
+
+    audited = []
+    async with cluster(0) as net:
+        shop, disk = DefaultShop(net, durable=True, key=key_of), Disk()
+        await start_worker("billing#1")
+        await start_web()
+        await shop.publish(5)
+        await asyncio.sleep(2)
+        await shop.stop()
+        await stop(shop.web)
+
+        await shop.node("seed").start()
+        await start_worker("billing#2")
+        await start_web()
+        await shop.publish(2)
+        await asyncio.sleep(10)
+        assert_exact(shop)
+        assert audited == [b"%d" % number for number in range(7)]
 
 
 @virtual

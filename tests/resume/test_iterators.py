@@ -2,10 +2,12 @@
 
 import asyncio
 import time
+from itertools import islice
 
 import attrs
 import pytest
 
+from plumtree_quic import Delegate
 from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.resume.backlogs import CLOSE_GRACE_S
 from plumtree_quic.testing import cluster
@@ -155,3 +157,84 @@ async def test_iterator_that_reads_during_a_subscribers_stop_repeats_nothing():
         await publishing
         received += payloads(await take_all(shop.node.subscribe("orders"), 15))
         assert received == shop.indexed == ORDERS
+
+
+@storages
+@virtual
+async def test_slow_iterator_reads_nothing_that_its_next_process_gets(storage):
+    async def consume(orders):
+        async for message in orders:
+            if state.closed.is_set():
+                return  # the process exits
+            received.append(message.payload)
+            await asyncio.sleep(0.01)
+
+    received = []
+    sent = [b"%d" % number for number in range(300)]
+    async with cluster(1, config=CONFIG) as net:
+        net.delay(0.05)
+        shop = Shop(net, storage)
+        await shop.start()
+        state = shop.node._runtime.state
+        reading = asyncio.create_task(consume(shop.node.subscribe("orders")))
+        await asyncio.sleep(3)
+        await net[0].broadcast_many(sent, "orders")
+        await asyncio.sleep(0.5)
+        await shop.stop()
+        await reading
+        await shop.start()
+        assert 0 < len(received) < len(sent)
+        assert received + payloads(await take_all(shop.node.subscribe("orders"), 15)) == sent
+
+
+@pytest.mark.parametrize("step", ["leave", "shutdown"])
+@pytest.mark.parametrize("is_blocking", [False, True])
+@virtual
+async def test_program_can_drain_an_iterator_after_its_node_has_stopped(step, is_blocking):
+    async with cluster(2, config=CONFIG) as net:
+        if is_blocking:
+            orders = await asyncio.to_thread(net[1].blocking.subscribe, "orders")
+        else:
+            orders = net[1].subscribe("orders")
+        await net[0].broadcast_many(ORDERS, "orders")
+        await asyncio.sleep(1)
+        await net[1].leave()
+        if step == "shutdown":
+            await net[1].shutdown()
+        if is_blocking:
+            assert payloads(await asyncio.to_thread(list, islice(orders, len(ORDERS)))) == ORDERS
+        else:
+            assert await read(orders, len(ORDERS)) == ORDERS
+
+
+@pytest.mark.parametrize("down_s", [0, 100])
+@virtual
+async def test_delegate_that_outlasts_a_subscriber_neither_repeats_nor_misses_anything(down_s):
+    class Recorder(Delegate):
+        def on_deliver(self, message):
+            received.append(message.payload)
+
+        def on_loss(self, loss):
+            losses.append(loss)
+
+    async def index(_):
+        await asyncio.sleep(1)
+
+    async def start():
+        node = net.node("shop", delegate=Recorder())
+        node.subscriber("index", index, on_gap=lambda: None)
+        await node.start()
+        await asyncio.sleep(10)
+        return node
+
+    received, losses = [], []
+    async with cluster(1, config=CONFIG) as net:
+        node = await start()
+        await net[0].broadcast(b"slow", "index")
+        stopping = asyncio.create_task(node.__aexit__(None, None, None))
+        await asyncio.sleep(0.5)
+        await net[0].broadcast_many(ORDERS, "orders")
+        await stopping
+        await asyncio.sleep(down_s)
+        await start()
+        assert (received, losses) == ([b"slow", *ORDERS], [])

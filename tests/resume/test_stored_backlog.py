@@ -7,14 +7,16 @@ import pytest
 from plumtree_quic import MemoryStore
 from plumtree_quic.testing import cluster
 from tests.pubsub.test_checkpoints import withhold_message
+from tests.pubsub.test_graceful import POLICY
+from tests.pubsub.test_missing_keys import withhold_key
 from tests.rigs.private import virtual
 
 pytestmark = pytest.mark.slow
 
 
-async def start(net, store, handle, **options):
+async def start(net, store, handle, topic="news", **options):
     node = net.node("r", store=store)
-    node.subscriber("news", handle, **options)
+    node.subscriber(topic, handle, **options)
     await node.start()
     await node.ready()
     return node
@@ -72,3 +74,29 @@ async def test_stop_in_the_middle_of_a_stored_backlog_repeats_nothing(monkeypatc
         await start(net, store, handle)
         await asyncio.sleep(10)
     assert sorted(finished) == sorted(sent)
+
+
+@pytest.mark.parametrize("order", [{}, {"order": "fifo"}], ids=list)
+@pytest.mark.parametrize("stop_count", [1, 2])
+@virtual
+async def test_message_that_lacks_its_key_rewinds_no_other(order, stop_count):
+    store, finished = MemoryStore(), []
+
+    async def handle(message):
+        finished.append(message.payload)
+
+    async with cluster(0, policy=POLICY) as net, net.node("p") as first, net.node("q") as second:
+        for index in range(stop_count):  # the second process reads from the store
+            reader = net.node("r", store=store)
+            reader.subscriber("**", handle, **order)
+            await reader.start()
+            withhold_key(reader)
+            await asyncio.sleep(1)
+            if not index:
+                await first.broadcast(b"secret", "pay.eu")
+            await second.broadcast(b"%d" % index, "news")
+            await asyncio.sleep(1)
+            await stop(reader)
+        await start(net, store, handle, "**", **order)
+        await asyncio.sleep(10)
+    assert finished == [*(b"%d" % index for index in range(stop_count)), b"secret"]

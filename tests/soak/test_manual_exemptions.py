@@ -108,14 +108,13 @@ def test_only_an_iterator_skips_cached_messages_after_a_long_downtime(
     assert story.violated == ([] if is_excused else ["no loss"])
 
 
-@pytest.mark.parametrize("is_after_leave", [False, True])
-def test_iterator_repeats_only_what_it_reads_after_its_node_has_left(is_after_leave):
+def test_iterator_may_not_repeat_what_it_reads_while_its_node_stops():
     story = Story("", "reader-1")
     sent = story.publish(1.0)
-    story.call("reader-1", sent, 8.2, is_after_leave=is_after_leave)
+    story.call("reader-1", sent, 8.2)
     story.processes["reader-1"] = story.end("reader-1", 8.0, is_graceful=True, back_at=10.0)
     story.call("reader-1", sent, 10.0)
-    assert story.violated == ([] if is_after_leave else ["no duplicates"])
+    assert story.violated == ["no duplicates"]
 
 
 def test_keyed_subscriber_does_not_repeat_what_has_overtaken_its_backlog():

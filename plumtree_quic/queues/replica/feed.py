@@ -174,7 +174,7 @@ class Feed(OrderedSubscription):
         chunks = self._chunks.pop(((bundle.origin, bundle.epoch), bundle.first), {}) if last else {}
         bundles = [chunks[index] for index in sorted(chunks)] or [stored]
         is_excluded = self.restriction is not None and self.restriction.excludes(stored)
-        is_skipped = is_excluded or self._history.skip(stored, now)
+        is_skipped = is_excluded or self._history.skip(bundle, stored.origin, now)
         parcel = None if is_skipped else self._make_parcel(bundles, messages, now)
         parcels: list[Any] = [] if parcel is None or self._hold(parcel, now) else [parcel]
         if self._is_fifo:

@@ -11,12 +11,12 @@ import attrs
 from plumtree_quic import wire
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import WireError
+from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.pubsub.encryption import Matches
 from plumtree_quic.queues.replica.skipped import SkippedJobs
 from plumtree_quic.security.cert_cache import CLOCK_SKEW_MS
-from plumtree_quic.store.contract import StoredBundle
 from plumtree_quic.wire.job_stores import declared_topics
 
 
@@ -62,13 +62,12 @@ class History:
         is_old = self.is_old((bundle.origin, bundle.epoch), bundle.signed_at)
         return is_old and self.is_declared(bundle)
 
-    def skip(self, stored: StoredBundle, now: float) -> bool:
+    def skip(self, bundle: Bundle, origin: NodeId, now: float) -> bool:
         """Return whether a bundle from gossip is left to the job stores, and note it if so."""
-        bundle = stored.bundle
         if not self.covers(bundle):
             return False
         stream = (bundle.origin, bundle.epoch)
-        self._skipped.add(stored.origin, stream, bundle.last, self._jobs_in(bundle), now)
+        self._skipped.add(origin, stream, bundle.last, self._jobs_in(bundle), now)
         return True
 
     def _jobs_in(self, bundle: Bundle) -> list[Range]:

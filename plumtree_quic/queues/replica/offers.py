@@ -2,7 +2,7 @@
 
 import logging
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from math import inf
 
 import attrs
@@ -61,7 +61,6 @@ class Offers:
     _keep_order: Callable[[float], None]
     _waits_for: Callable[[], tuple[str, ...]]
     _stopping: set[Process] = attrs.field(factory=set)  # the job stores whose jobs end with them
-    _on_disk: set[Process] = attrs.field(factory=set)  # the backlog's streams with such an outbox
     # For each stream of the backlog, its last message while a keeper with `publishers` was live.
     _kept_through: dict[Process, int] = attrs.field(factory=dict)
     _buckets: dict[NodeId, TokenBucket] = attrs.field(factory=dict)
@@ -105,7 +104,10 @@ class Offers:
             self._unnamed.pop(member.key, None)
             if offer.has_store and offer.publishers:
                 self._unnamed[member.key] = member.record.epoch
-        offer = self._authorize(caller, offer, is_named=is_named)
+        # Instances share a certificate, so they could speak for each other anyway.
+        ids = (caller, *offer.former_ids)
+        own = {member_key(each): each for each in ids if each.identity == caller.identity}
+        offer = self._authorize(caller, offer, own, is_named=is_named)
         bundles = [wire.parse_bundle(each.raw) for each in offer.bundles]
         spans = _spans_of(bundles)
         has_room = self._answers.apply(caller, offer, now, spans)
@@ -122,6 +124,8 @@ class Offers:
                 if state.asked_by != process or question.first < state.asked_from:
                     state.asked_by = process
                     state.asked_from = question.first
+                if question.stream[0] in own and self.is_on_disk(process):
+                    self._replica.share_on_disk(question.stream)
         shape = self._description.shape
         answer = attrs.evolve(
             self._answers.answer(caller, offer, now),
@@ -159,15 +163,14 @@ class Offers:
                 answers.charge(caller, answers.footprint(spans) - footprint, now)
         return result is not None
 
-    def _authorize(self, caller: NodeId, offer: Offer, *, is_named: bool) -> Offer:
-        # Instances share a certificate, so they could speak for each other anyway.
-        own = {each for each in (caller, *offer.former_ids) if each.identity == caller.identity}
+    def _authorize(
+        self, caller: NodeId, offer: Offer, own: Mapping[MemberKey, NodeId], *, is_named: bool
+    ) -> Offer:
         if not is_named:
-            own_keys = set(map(member_key, own))
-            offer = restrict(offer, lambda stream: stream[0] in own_keys)
+            offer = restrict(offer, lambda stream: stream[0] in own)
         if is_named and self._driver.policy.may_relay(caller):
             return offer
-        bundles = tuple(each for each in offer.bundles if each.origin in own)
+        bundles = tuple(each for each in offer.bundles if each.origin in own.values())
         return attrs.evolve(offer, bundles=bundles)
 
     # --- which job stores have a stream -----------------------------------------------------------
@@ -244,7 +247,8 @@ class Offers:
             return False
         member = self._driver.members.get(stream[0])
         if member is None or member.epoch != stream[1]:
-            return stream in self._on_disk
+            state = self._replica.backlog.streams.get(stream)
+            return state is not None and state.is_on_disk
         return member.record.has_disk_outbox and self._keeps_group(member.record)
 
     def is_only_in_memory(self, stream: Process) -> bool:
@@ -311,7 +315,9 @@ class Offers:
         members = self._driver.members
         self._stopping &= {(each.key, each.epoch) for each in members if self._stopping}
         streams = self._replica.backlog.streams.items()
-        self._on_disk = {at for at, state in streams if state.parcels.held and self.is_on_disk(at)}
+        for stream, state in streams:
+            if state.parcels.held:
+                state.is_on_disk = self.is_on_disk(stream)
         self._kept_through = {
             at: last if self.has_keeper_with_publishers(at) else self._kept_through.get(at, 0)
             for at, state in (streams if self._replica.backlog.asleep.entries else ())

@@ -490,3 +490,21 @@ async def test_poison_takes_three_crashes_behind_sleeping_jobs(delay_s, offers, 
         assert len(offers) <= 31
         await asyncio.sleep(300)
         assert (shop.missing, flags) == ([50], {False: 55})
+
+
+@pytest.mark.parametrize("has_same_disk", [True, False])
+@virtual
+async def test_replicas_that_start_after_the_publishers_restart_know_its_disk(has_same_disk):
+    async with cluster(0) as net:
+        shop, disk = Shop(net, **UNKEYED), Disk()
+        await shop.open(store=disk if has_same_disk else None)
+        (old,) = await shop.add(1)
+        await delay(shop, 3_600, count=20)
+        await asyncio.sleep(2)
+        await shop.web.__aexit__(None, None, None)
+        await shop.open(store=disk)
+        await shop.add(3)
+        await shop.stop(old)
+        await asyncio.sleep(5)
+        await shop.stop()
+        assert +shop.losses == ({} if has_same_disk else {"group_dropped_abandoned": 20})

@@ -154,8 +154,9 @@ def _outages_until_expiry(history, receivers, sent, *, with_slowdowns):
     """Return the outages that held up a message, if it had expired by their end."""
     due_at, outages = events.due_at(history, sent, receivers, with_slowdowns=with_slowdowns)
     expires_at = _expires_at(history, sent, outages)
-    has_subscriber = any(each.name == "reader-2" for each in receivers)
-    if has_subscriber and not any(each.is_fault for each in outages):
+    # Only the fast subscriber of reader-2 has no `on_gap`.
+    is_owed = "slow_readers" in history.plan and receivers[0].name == "reader-2"
+    if is_owed and not any(each.is_fault for each in outages):
         expires_at = max(expires_at, sent.began_at + RESUMED_WITHIN_S)  # its neighbors keep it
     return outages if due_at > expires_at else []
 
@@ -719,16 +720,6 @@ def crash_window(history, first, second):
     since = process.served_until - REPEATED_AFTER_CRASH_S - history.delay_s
     if process.crashed_at < inf and first.ended_at > since:
         yield attrs.evolve(events.crash_of(process), began_at=since)
-
-
-@excuses("duplicate")
-def read_after_the_leave(history, first, second):
-    """An iterator stays readable after its node has handed its buffer to the next process.
-
-    Manual: delivery.md#restarts.
-    """
-    if first.is_after_leave:
-        yield events.end_of(first.process)
 
 
 def _between(history, first, second):

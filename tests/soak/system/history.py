@@ -186,7 +186,6 @@ class Call:
 
     Attributes:
         is_broken: whether it failed because its replica was broken.
-        is_after_leave: whether an iterator read it after its node had announced its leave.
         released_at: when its replica gave up the job's slot, and left the next attempt to any.
     """
 
@@ -199,7 +198,6 @@ class Call:
     is_redelivered: bool = False
     acked_at: float = inf
     is_broken: bool = False
-    is_after_leave: bool = False
     released_at: float = inf
     index: int = attrs.field(factory=itertools.count().__next__)  # orders simultaneous calls
 

@@ -506,14 +506,13 @@ class Workload:
                 process.gaps.append(item)
                 self._deployment.log(f"{process.name} gets {item}")
                 continue
+            if node._runtime.state.closed.is_set():
+                return  # the rest stays readable, but a real process would have exited
             call = self._begin(process, item)
-            call.is_after_leave = inside.driver(node).core.leaving
             self._end(call, "ok")
             await self._acknowledge(call, item)
             if process.name in self.slow_readers:
                 await asyncio.sleep(self.slow_readers[process.name])
-                if process.closed_at < inf:
-                    return  # the rest stays readable, but a real process would have exited
 
     async def _keep_up(self, process, message):
         sent, now = self._history.sent_of(message), self._now()

@@ -1,9 +1,9 @@
 """Leaves a stopping node's backlogs, and what it keeps for others, to one running neighbor.
 
 The node names the bundles to keep, and repeats that until the neighbor has them all, so the
-neighbor (custody.py) needs no timer. The first request comes when the stop begins, to gain time for
-the copies. The final one also names the backlogs that it entrusts to the neighbor, which accepts
-even if it cannot copy everything, because the next process reports exactly what it lacks.
+neighbor (custody.py) needs no timer. With a backlog, the first request comes when the stop begins,
+to gain time for the copies. The final one also names the backlogs that it entrusts to the neighbor,
+which accepts even if it cannot copy everything, because the next process reports what it lacks.
 """
 
 from collections.abc import Iterable
@@ -36,6 +36,8 @@ ASK_INTERVAL_S = 0.02
 # A neighbor that has not answered for this long, plus four round trips, loses its turn. So does
 # the copying, if no bundle has arrived for twice as long.
 SILENCE_S = 0.5
+# A neighbor that was last heard this much earlier than another one is asked after it. Not tuned.
+STALE_S = 2.0
 # A subscriber that is less far behind is likely to finish during the stop.
 MIN_LAG_S = 1.0
 
@@ -68,13 +70,13 @@ class Handover:
     _asked_at: dict[NodeId, float] = attrs.field(factory=dict, init=False)
 
     def begin(self, now: float, effects: list[Effect]) -> None:
-        """Start copying what is likely to be handed over."""
+        """Start copying what is likely to be handed over, if a subscriber will delay the stop."""
+        if (unread_s := self._custody.unread_s()) < MIN_LAG_S:
+            return
         stops = [*self._absences.waiting(now), *self._catching_up(now)]
         owed = [self._absences.owed(each, now) for each in stops]
-        if (unread_s := self._custody.unread_s()) >= MIN_LAG_S:
-            streams = self._streams.by_key.items()
-            since = now - unread_s
-            owed.append({key: Intervals.of(each.cached_since(since)) for key, each in streams})
+        streams = self._streams.by_key.items()
+        owed.append({key: Intervals.of(each.cached_since(now - unread_s)) for key, each in streams})
         if ranges := self._held(owed):
             self._start(Keep(is_final=False, ranges=ranges, entrusted=()), now, effects)
 
@@ -161,6 +163,9 @@ class Handover:
         links = self._staying(takes_custody=True)
         links = [each for each in links if self._asked_at.get(each.peer, 0.0) < inf]
         links.sort(key=lambda each: [*self._first_choices, each.peer].index(each.peer))
+        # A stop that has waited in vain for a crashed neighbor has no time left to try that one.
+        active_at = max((each.last_active_at for each in links), default=now)
+        links.sort(key=lambda each: each.last_active_at < active_at - STALE_S)
         link = min(links, key=lambda each: self._asked_at.get(each.peer, -inf), default=None)
         if link is None:
             self._peer = None

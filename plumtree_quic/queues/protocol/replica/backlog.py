@@ -156,12 +156,14 @@ class StreamState:
     job store that asked about it, and `asked_from` the oldest message that it has asked about.
     `lost` has the hidden messages that were reported as lost. `unsaved_count` is how many of its
     jobs have finished since a job store last had the results, and `is_stored` whether a job store
-    is known to have them in a message store.
+    is known to have them in a message store. `is_on_disk` is whether the publisher is known to
+    offer the unfinished ones again after a restart.
     """
 
     origin: NodeId | None = None
     unsaved_count: int = 0
     is_stored: bool = False
+    is_on_disk: bool = False
     updated_at: float = -inf
     asked_by: Process | None = None
     asked_from: int = 0

@@ -23,7 +23,6 @@ from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import (
     MAX_REPORT_RANGES,
     Mark,
-    Positions,
     Process,
     Report,
     Retry,
@@ -288,7 +287,7 @@ class PeerReplica:
             base,
             confirms=0 if latest is None else latest.view,
             bundles=tuple(bundles),
-            idle=_idle_times(sets["received"] + sets["done"], backlog, now),
+            **_describe_streams(sets["received"] + sets["done"], backlog, now),
             **sets,
         )
         is_complete = latest is not None and not (latest.is_starting or self.horizon.awaited)
@@ -320,7 +319,7 @@ class PeerReplica:
             done=done,
             dropped=dropped,
             dead_lettered=dead_lettered,
-            idle=_idle_times(done, backlog, now),
+            **_describe_streams(done, backlog, now),
         )
 
     def _queues(self) -> dict[str, SeqSets[Any]]:
@@ -362,11 +361,10 @@ class PeerReplica:
         self._retry_s = min(IDLE_INTERVAL_S, 2 * self._retry_s)
 
 
-def _idle_times(rows: SeqRanges, backlog: Backlog, now: float) -> Positions:
-    """Return `Report.idle` for the streams in these rows."""
-    streams = {stream: backlog.streams.get(stream) for stream, _ in rows}
-    return tuple(
-        (stream, ceil(max(0.0, now - state.updated_at)))
-        for stream, state in streams.items()
-        if state is not None
-    )
+def _describe_streams(rows: SeqRanges, backlog: Backlog, now: float) -> dict[str, Any]:
+    """Return `Report.idle` and `Report.on_disk` for the streams in these rows."""
+    states = {stream: state for stream, _ in rows if (state := backlog.streams.get(stream))}
+    return {
+        "idle": tuple((at, ceil(max(0.0, now - each.updated_at))) for at, each in states.items()),
+        "on_disk": tuple(stream for stream, state in states.items() if state.is_on_disk),
+    }

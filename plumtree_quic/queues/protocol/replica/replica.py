@@ -953,6 +953,14 @@ class Replica:
             for peer in self.active_peers():
                 peer.unsent_done[stream].add(first, last)
 
+    def share_on_disk(self, stream: Process) -> None:
+        """Note that a restarted publisher still has a stream. It asks only one replica."""
+        state = self.backlog.streams.get(stream)
+        if state is not None and not state.is_on_disk:
+            state.is_on_disk = True
+            for peer in self.active_peers():
+                peer.unsent_received.add(stream, state.received.ranges())
+
     def set_barriers(self, caller: NodeId, barriers: Positions, now: float) -> None:
         """Replace a job store's barriers. Without keys, there is no order to preserve."""
         if not self._is_keyed:
@@ -1212,12 +1220,14 @@ class Replica:
     def _merge_sets(self, sender: NodeId, peer: PeerReplica, report: Report, now: float) -> None:
         backlog = self.backlog
         idle_s = dict(report.idle)
+        on_disk = set(report.on_disk)
         peer.received.merge(report.received)
         peer.received.merge(report.done)
         peer.declined.merge(report.declined)
         for stream, _ in report.received + report.done:
             state = backlog.streams[stream]
             state.is_shared = True
+            state.is_on_disk |= stream in on_disk
             # Without the age, replicas that come and go would keep a stream alive forever.
             state.updated_at = max(state.updated_at, now - idle_s.get(stream, 0))
         # The sender may leave without meeting the replicas that it does not name.

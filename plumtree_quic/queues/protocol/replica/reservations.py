@@ -18,8 +18,9 @@ from plumtree_quic.ids import MemberKey
 from plumtree_quic.messages.groups import Positions, Process
 from plumtree_quic.queues.protocol.replica.backlog import Entry, move_delayed
 
-# The longest that FIFO order looks for a publisher's earlier processes (RECONNECT_WINDOW_S).
-MAX_RESERVATION_S = 5.0
+# Outlasts FIFO order's search for a publisher's earlier processes (RECONNECT_WINDOW_S), and the
+# delay with which it then releases the messages.
+MAX_RESERVATION_S = 5.5
 
 
 @structs.define(eq=False)
