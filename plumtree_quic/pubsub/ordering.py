@@ -25,6 +25,7 @@ from plumtree_quic.pubsub.subscription import (
     OrderedSubscription,
     has_open_gap,
     held_ranges,
+    note_freeze,
     watch_gaps,
 )
 from plumtree_quic.rates import poll_interval
@@ -33,6 +34,8 @@ from plumtree_quic.store.contract import StoredBundle
 # How often ordered subscriptions recheck whether a missing message can still arrive. This is much
 # shorter than their gap timeouts, and much longer than an event loop iteration.
 RELEASE_INTERVAL_S = 0.05
+# A shorter delay of that check can come from a busy loop, and must not extend a short gap timeout.
+MIN_FREEZE_S = 3.0
 
 
 @attrs.define(eq=False, repr=False)
@@ -50,6 +53,7 @@ class Ordering:
     _live_chunks: ChunkBuffer[StoredBundle]
     _on_missed: Callable[[Missed], None]
     _release_timer: asyncio.TimerHandle | None = None
+    _release_at: float = 0.0
     _is_release_soon: bool = False
     _held_since: float = 0.0
 
@@ -129,14 +133,18 @@ class Ordering:
         if self._release_timer is not None:
             self._release_timer.cancel()
         self._release_timer = asyncio.get_running_loop().call_later(delay_s, self.release)
+        self._release_at = time.monotonic() + delay_s
         self._is_release_soon = delay_s <= RELEASE_INTERVAL_S
 
     def release(self) -> None:
         """Release the held-back messages of all ordered subscriptions that can now proceed."""
+        now = time.monotonic()
+        late_s = now - self._release_at
         self._release_timer = None
         self._is_release_soon = False
-        now = time.monotonic()
         for subscription in self._subscriptions.ordered():
+            if late_s > MIN_FREEZE_S:
+                note_freeze(subscription, late_s, now)
             catch_up = self._subscriptions.catch_up_for(subscription)
             if catch_up is None or catch_up.is_live:
                 chunk_buffer = self._chunks_of(catch_up)

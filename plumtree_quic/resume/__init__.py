@@ -11,6 +11,7 @@ A stopping node has one position
   It is taken when the subscribers close              position.py            take
   It is moved back to a message that is held up       undelivered.py         held_up
   Each subscription adds its backlog                  backlogs.py            collect
+  Iterators then wait until the node has stopped      backlogs.py            pause_iterators
   A store keeps both                                  stopping.py            save
   Without a store on disk, the neighbors get them     stopping.py            send
 One running node is responsible for a backlog

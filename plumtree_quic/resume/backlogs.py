@@ -244,7 +244,7 @@ class Backlogs:
         for subscription, reader in self._readers:
             options = reader.options
             is_iterator = options.subscriber is None and not options.is_client
-            if is_iterator and reader.can_resume and subscription.is_open:
+            if is_iterator and (reader.can_resume or options.name) and subscription.is_open:
                 set_paused(subscription, True)
                 self._paused.append(subscription)
 

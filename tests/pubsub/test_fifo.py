@@ -92,6 +92,18 @@ def test_gap_is_reported_in_order_after_the_timeout():
     assert seqs(rig.put(5)) == [5]
 
 
+@pytest.mark.parametrize(("frozen_s", "is_restarted"), [(HOLD_S, True), (HOLD_S / 4, False)])
+def test_long_freeze_of_the_process_does_not_count_as_waiting(frozen_s, is_restarted):
+    rig = Rig()
+    rig.put(1)
+    rig.put(3)
+    rig.now += frozen_s
+    rig.queue.on_frozen(frozen_s, rig.now)
+    released = [MissingRange(A, 1, 2, 2), 3]
+    assert seqs(rig.advance(HOLD_S - 0.1)) == ([] if is_restarted else released)
+    assert seqs(rig.advance(0.1)) == (released if is_restarted else [])
+
+
 def test_gap_is_timed_from_the_first_message_behind_it():
     rig = Rig()
     rig.put(1)

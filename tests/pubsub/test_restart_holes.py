@@ -1,7 +1,9 @@
 """A message that is missing at a graceful stop repeats none of the later ones."""
 
 import asyncio
+from random import Random
 
+import attrs
 import pytest
 
 from plumtree_quic import PlumtreeConfig
@@ -18,6 +20,7 @@ from tests.pubsub.test_graceful import (
     publish_large_then_small,
     readers,
 )
+from tests.pubsub.test_handover import Shop
 from tests.pubsub.test_missing_keys import withhold_key
 from tests.rigs.private import filter_frames, virtual
 
@@ -154,3 +157,27 @@ async def test_publishers_next_process_does_not_overtake_an_outage_that_is_offer
             allow()
             await asyncio.sleep(30)
     assert received == [b"1", b"2", b"3"]
+
+
+@virtual
+async def test_large_message_that_is_still_being_sent_at_the_return_is_not_lost():
+    config = PlumtreeConfig(max_message_size=8 << 20)
+    async with cluster(1, config=config) as net:
+        shop = Shop(net)
+        await shop.start(shop.mail)
+        await asyncio.sleep(3)
+        await shop.stop()
+        async with net.node("p") as publisher:
+            await asyncio.sleep(3)
+            world = asyncio.get_running_loop().world
+            world.conditions = attrs.evolve(world.conditions, bandwidth=500_000)
+            world.apply_faults()
+            large = Random(0).randbytes(6 << 20)
+            sending = asyncio.create_task(publisher.broadcast(large, "orders"))
+            await asyncio.sleep(0.5)
+            await publisher.broadcast(b"small", "orders")
+            await asyncio.sleep(0.5)
+            await shop.start(shop.mail)
+            await sending
+            await asyncio.sleep(60)
+            assert (sorted(shop.mailed, key=len), shop.alarms) == ([b"small", large], {})

@@ -39,9 +39,9 @@ async def until_quiet(deployment):
         await asyncio.sleep(1.0)
 
 
-async def _publish(deployment, workload, rng, size):
+async def _publish(deployment, workload, rng, size, **traits):
     if publishers := deployment.running("api"):
-        await workload.publish(rng.choice(publishers), **TRAITS, size=size)
+        await workload.publish(rng.choice(publishers), **TRAITS, size=size, **traits)
 
 
 @contextlib.contextmanager
@@ -51,7 +51,7 @@ def trickle(deployment, workload, rng):
     async def generate():
         while True:
             await asyncio.sleep(TRICKLE_INTERVAL_S)
-            deployment.spawn(_publish(deployment, workload, rng, 20))
+            deployment.spawn(_publish(deployment, workload, rng, 20, is_in_restart=True))
 
     task = deployment.spawn(generate())
     yield

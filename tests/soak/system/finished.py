@@ -36,7 +36,7 @@ def check_pending(history):
     """The group handles each job that was published around a restart, declared or not.
 
     With "copies", it owes only the confirmed jobs, which copies.py checks. A publisher without a
-    store can only report the jobs that it still has when it stops.
+    store can only report a job that it has published during a restart, and still has when it stops.
     """
     reports = losses.Reports(history, GROUP)
     for sent in () if "copies" in history.plan else history.sent:
@@ -45,6 +45,7 @@ def check_pending(history):
         if is_owed and not sent.is_buggy and not losses.is_settled(history, GROUP, sent):
             publisher = sent.publisher
             is_unkept = publisher.stopping_at < inf and not history.plan.has_store(publisher.name)
+            is_unkept &= sent.is_in_restart
             if not (is_unkept and reports.has_counted(sent, ("kept_abandoned", *ABANDONED))):
                 yield Finding("pending jobs survive a restart", f"{GROUP} lacks {sent}")
 

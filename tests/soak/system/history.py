@@ -115,6 +115,7 @@ class Sent:
         replica_failures: the same, but only on replicas.
         is_poison: whether it crashes the replica that runs it.
         is_buggy: whether every attempt of a replica raises. Other subscribers can handle it.
+        is_in_restart: whether it was published while services were stopping or starting.
         original: the message that `retry_failed` has published again as this one.
         refused_at: when `broadcast` raised `OutboxFull`.
         due_ms: its header `job.due`, or 0. `due_at` is the same time.
@@ -135,6 +136,7 @@ class Sent:
     replica_failures: int = 0
     is_poison: bool = False
     is_buggy: bool = False
+    is_in_restart: bool = False
     original: "Sent | None" = None
     refused_at: float = inf
     due_ms: int = 0

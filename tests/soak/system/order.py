@@ -32,15 +32,9 @@ def check_no_duplicates(history):
                         yield Finding("no duplicates", text)
                 elif first.acked_at < second.process.started_at:
                     yield Finding("acks last", text)
-                elif history.is_final(first) and not _is_ack_cut_off(history, first, second):
+                elif history.is_final(first):
                     use = first_use("duplicate", history, first, second)
                     yield Finding("no duplicates", text, use)
-
-
-def _is_ack_cut_off(history, first, second):
-    """Whether a stop came between a call and its acknowledgment, which leaves it unfinished."""
-    has_acks = "acks" in history.plan and first.process.role == "reader"
-    return has_acks and second.is_redelivered and first.process.stopping_at <= first.ended_at
 
 
 def check_redelivered(history):

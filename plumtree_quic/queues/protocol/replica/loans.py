@@ -236,7 +236,9 @@ class Loans:
 
     def on_attempt(self, entry: Entry, now: float, *, has_failed: bool) -> None:
         """Note the outcome of a call."""
-        self.probation.on_attempt((entry.stream, entry.seq), now, has_failed=has_failed)
+        began_at = self._schedule.slots.taken.get(entry, now)
+        job = (entry.stream, entry.seq)
+        self.probation.on_attempt(job, now, has_failed=has_failed, began_at=began_at)
 
     def _slots_for(self, peer: PeerReplica, now: float) -> int:
         """Return how many messages this replica would borrow from `peer`."""

@@ -34,6 +34,7 @@ class Probation:
     _probe_at: float = inf
     _probe: Job | None = None
     _streak: int = 0
+    _streak_began_at: float = inf
 
     @property
     def is_active(self) -> bool:
@@ -58,9 +59,13 @@ class Probation:
             self._delay_s = min(MAX_DELAY_S, 2 * self._delay_s)
             self._probe_at = now + self._delay_s
 
-    def on_attempt(self, job: Job, now: float, *, has_failed: bool) -> None:
-        """Note the outcome of a call."""
-        self._streak = self._streak + 1 if has_failed else 0
+    def on_attempt(self, job: Job, now: float, *, has_failed: bool, began_at: float = inf) -> None:
+        """Note the outcome of a call. One that began before the failures shows no recovery."""
+        if has_failed:
+            self._streak_began_at = self._streak_began_at if self._streak else now
+            self._streak += 1
+        elif began_at >= self._streak_began_at:
+            self._streak = 0
         if not has_failed:
             self._failed.clear()
             self._delay_s = FIRST_DELAY_S

@@ -43,3 +43,13 @@ def test_success_resets_the_delay():
     probation.on_attempt((STREAM, 4), 6.0, has_failed=False)
     assert probation.allowance(8, 6.0) == 8
     assert_next_probe_at(fail(probation, 5, 6, 7, now=10.0), 15.0)
+
+
+def test_success_of_a_call_that_began_before_the_failures_is_no_recovery():
+    probation = Probation()
+    for now in (10.0, 11.0):
+        probation.on_attempt((STREAM, 1), now, has_failed=True)
+    probation.on_attempt((STREAM, 2), 12.0, has_failed=False, began_at=9.0)
+    assert probation.is_failing
+    probation.on_attempt((STREAM, 3), 12.0, has_failed=False, began_at=10.5)
+    assert not probation.is_failing
