@@ -23,6 +23,7 @@ from plumtree_quic.driver.clocks import wall_ms
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId
+from plumtree_quic.proto.broadcast.join.absences import MAX_ABSENCE_S
 from plumtree_quic.queues.service import QueueService
 from plumtree_quic.resume.readers import Readers
 from plumtree_quic.runtime.feature import Feature, Startup, Tick
@@ -103,7 +104,6 @@ class ResumeFile(Feature):
 
     Args:
         stopped_ms: see `Saved`.
-        max_outage_s: the longest outage after which subscribers resume.
         is_name_stable: see `Resumption`.
 
     Attributes:
@@ -115,7 +115,6 @@ class ResumeFile(Feature):
     _queues: QueueService
     _readers: Readers
     _stopped_ms: int
-    _max_outage_s: float
     _is_name_stable: bool
     is_aborted: bool = False
     _state_dir: StateDir | None = None  # None if the node needs no file
@@ -133,7 +132,7 @@ class ResumeFile(Feature):
         self._saved_notices = self._queues.current_notices()
         is_owed = any(reader.is_owed_outage for _, reader in self._readers)
         self._is_owed_outage = is_owed and self._is_name_stable
-        is_recent = 0 <= wall_ms() - self._stopped_ms < 1000 * self._max_outage_s
+        is_recent = 0 <= wall_ms() - self._stopped_ms < 1000 * MAX_ABSENCE_S
         if self._is_owed_outage and self._stopped_ms and is_recent:
             self._driver.restarts.resume_after(self._stopped_ms)
 

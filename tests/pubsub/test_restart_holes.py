@@ -8,7 +8,7 @@ import pytest
 
 from plumtree_quic import PlumtreeConfig
 from plumtree_quic.driver.streams import Streams
-from plumtree_quic.messages.broadcast import Digest
+from plumtree_quic.proto.broadcast.sync.anti_entropy import AntiEntropy
 from plumtree_quic.resume.undelivered import HOLD_GRACE_S
 from plumtree_quic.testing import cluster
 from tests.pubsub.test_checkpoints import withhold_message
@@ -22,7 +22,7 @@ from tests.pubsub.test_graceful import (
 )
 from tests.pubsub.test_handover import Shop
 from tests.pubsub.test_missing_keys import withhold_key
-from tests.rigs.private import filter_frames, virtual
+from tests.rigs.private import virtual
 
 pytestmark = pytest.mark.slow
 
@@ -124,7 +124,9 @@ async def test_fifo_iterator_does_not_repeat_a_message_whose_key_arrives_during_
 
 @pytest.mark.parametrize("order", [{}, {"order": "fifo"}], ids=list)
 @virtual
-async def test_publishers_next_process_does_not_overtake_an_outage_that_is_offered_late(order):
+async def test_publishers_next_process_does_not_overtake_an_outage_that_is_offered_late(
+    order, monkeypatch
+):
     async def read(message):
         received.append(message.payload)
 
@@ -144,18 +146,14 @@ async def test_publishers_next_process_does_not_overtake_an_outage_that_is_offer
             await reader.__aexit__(None, None, None)
             await publisher.broadcast(b"2", "news")
         await asyncio.sleep(150)
+        schedule = AntiEntropy.schedule  # delayed, as while a link backs off
+        monkeypatch.setattr(AntiEntropy, "schedule", lambda *each: schedule(*each[:3], 1.5))
+        await start_reader()
+        await asyncio.sleep(0.1)
         async with net.node("p") as publisher:
-            await asyncio.sleep(3)
-            reader = await start_reader()
-            # Only the sync that supplies the baseline is answered for now.
-            allow = filter_frames(
-                reader, lambda _, each: type(each) is not Digest or each.round < 2
-            )
             await asyncio.sleep(0.5)
             await publisher.broadcast(b"3", "news")
-            await asyncio.sleep(0.3)
-            allow()
-            await asyncio.sleep(30)
+            await asyncio.sleep(10)
     assert received == [b"1", b"2", b"3"]
 
 

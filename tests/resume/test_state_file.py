@@ -11,10 +11,12 @@ import pytest
 
 from plumtree_quic import Node
 from plumtree_quic.ids import NodeId
+from plumtree_quic.proto.broadcast.join.absences import MAX_ABSENCE_S
 from plumtree_quic.resume import state_file
 from plumtree_quic.resume.state_file import SAVE_INTERVAL_S, Saved, read_saved
 from plumtree_quic.runtime.state_dir import StateDir
 from plumtree_quic.testing import cluster
+from tests.queues.job_store.test_declared import skip_time
 from tests.rigs.default_groups import LAN, DefaultShop
 from tests.rigs.durable import logged
 from tests.rigs.private import virtual
@@ -209,7 +211,11 @@ async def run_older_release(_net, directory):
 
 
 async def outlast_retention(_net, _directory):
-    await asyncio.sleep(LAN.storage.retention)
+    skip_time(LAN.storage.retention + 60)
+
+
+async def outlast_an_absence(_net, _directory):
+    skip_time(MAX_ABSENCE_S)
 
 
 async def receive_after_restart(directory, meanwhile=None, **options):
@@ -237,15 +243,16 @@ async def receive_after_restart(directory, meanwhile=None, **options):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("meanwhile", [None, outlast_retention])
 @virtual
-async def test_subscriber_gets_what_was_published_since_its_stop(tmp_path, writes):
-    assert await receive_after_restart(tmp_path) == [b"before", b"during", b"after"]
+async def test_subscriber_gets_what_was_published_since_its_stop(tmp_path, writes, meanwhile):
+    assert await receive_after_restart(tmp_path, meanwhile) == [b"before", b"during", b"after"]
     assert writes == [False, False]
     assert b"during" not in (tmp_path / "resume").read_bytes()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("meanwhile", [crash_next_process, run_older_release, outlast_retention])
+@pytest.mark.parametrize("meanwhile", [crash_next_process, run_older_release, outlast_an_absence])
 @virtual
 async def test_subscriber_starts_anew_unless_the_stop_is_the_latest_and_recent(tmp_path, meanwhile):
     assert await receive_after_restart(tmp_path, meanwhile) == [b"before", b"after"]

@@ -77,6 +77,11 @@ class Entry:
     retry_at: float = -inf
     is_counted: bool = False
 
+    @property
+    def time_ms(self) -> int:
+        """Its place in its key's order: the later of its publication and its due time."""
+        return max(self.sent_at, self.due_ms)
+
 
 @structs.define(eq=False)
 class Parcel:
@@ -495,7 +500,7 @@ def move_delayed(entries: Iterator[Entry], candidates: Iterable[Entry]) -> Itera
         return entries
     others = filterfalse(set(delayed).__contains__, entries)
     delayed.sort(key=attrgetter("due_ms", "stream", "seq"))
-    return heapq.merge(others, delayed, key=lambda each: max(each.sent_at, each.due_ms))
+    return heapq.merge(others, delayed, key=attrgetter("time_ms"))
 
 
 def _rows(sets: SeqSets[Process]) -> SeqRanges:

@@ -25,7 +25,7 @@ MAX_RESERVATION_S = 5.5
 
 @structs.define(eq=False)
 class _Reservation:
-    """One publisher's waiting messages, the last of them, and the earliest `sent_at` by key."""
+    """One publisher's waiting messages, the last of them, and the earliest `time_ms` by key."""
 
     expires_at: float
     last: tuple[Process, int]
@@ -36,7 +36,7 @@ class _Reservation:
         position = (entry.stream, entry.seq)
         self.last = max(self.last, position)
         self.waiting.append(position)
-        self.keys[entry.key] = min(entry.sent_at, self.keys.get(entry.key, entry.sent_at))
+        self.keys[entry.key] = min(entry.time_ms, self.keys.get(entry.key, entry.time_ms))
 
     def is_over(self, is_waiting: Callable[[Process, int], bool], now: float) -> bool:
         # The last message does not stand for all, because another replica may have finished it.
@@ -80,14 +80,14 @@ class Reservations:
         return self._park(entry, self._updated_at)
 
     def _park(self, entry: Entry, since: float) -> bool:
-        must_wait = entry.key in self._parked or self._is_reserved(entry.key, entry.sent_at)
+        must_wait = entry.key in self._parked or self._is_reserved(entry.key, entry.time_ms)
         if must_wait:
             self._parked.setdefault(entry.key, {})[entry] = since
             self.parked_count += 1
         return must_wait
 
-    def _is_reserved(self, key: bytes, sent_at: int) -> bool:
-        return any(key in each.keys and each.keys[key] <= sent_at for each in self.active.values())
+    def _is_reserved(self, key: bytes, time_ms: int) -> bool:
+        return any(key in each.keys and each.keys[key] <= time_ms for each in self.active.values())
 
     def clear_parked(self) -> None:
         """Forget the waiting messages, because all messages are assigned again."""
@@ -111,7 +111,7 @@ class Reservations:
         for key in keys:
             if (parked := self._parked.get(key)) is None:
                 continue
-            earliest = min(map(attrgetter("sent_at"), parked))
+            earliest = min(map(attrgetter("time_ms"), parked))
             if min(parked.values()) < cutoff or not self._is_reserved(key, earliest):
                 candidates.update(self._parked.pop(key))
         self.parked_count -= len(candidates)

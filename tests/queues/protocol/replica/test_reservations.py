@@ -61,6 +61,15 @@ def test_held_back_message_holds_up_only_the_later_ones_with_its_key():
     assert work_off(replica, 1.5) == [2, 3]
 
 
+def test_delayed_job_does_not_pass_a_reservation_that_precedes_its_due_time():
+    replica = replica_at(1, wall_ms=lambda: 10)
+    replica.reserve_keys(job(2), 1.0, 1.0)
+    replica.receive(parcel(1, 1, stream=OTHER, key=b"key", sent_at=1, due_ms=5), 1.0)
+    assert run(replica, 1.0) == []
+    replica.receive(job(2), 1.5)
+    assert work_off(replica, 1.5) == [2, 1]
+
+
 def test_reservation_outlasts_a_later_message_that_another_replica_has_finished():
     replica = replica_at(1)
     replica.reserve_keys(job(1), 1.0, 1.0)
