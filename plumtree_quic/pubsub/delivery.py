@@ -425,8 +425,8 @@ class Delivery(Feature):
     def incomplete_for(self, subscription: AnySubscription) -> list[tuple[MemberKey, int, int]]:
         """Return (origin, epoch, seq) for each large message that a subscription has a part of."""
         catch_up = self.subscriptions.catch_up_for(subscription)
-        chunks = self._reassembler.chunks if catch_up is None else catch_up.chunks
-        return list(chunks.incomplete())
+        own = [] if catch_up is None else catch_up.chunks.incomplete()
+        return list(dict.fromkeys([*own, *self._reassembler.chunks.incomplete()]))
 
     def unread_since(self) -> float:
         """Return the arrival time from which a subscription that closes now misses messages."""
@@ -451,7 +451,7 @@ class Delivery(Feature):
         return [stored.at for stored, _ in self._deferred_for(subscription)]
 
     def keyless_seqs(self, subscription: AnySubscription) -> list[Unread] | None:
-        """Return those messages, or None if it also has yet to read again some that it had lost."""
+        """Return the messages that await a key, or None if a late key has caused a reread."""
         if (catch_up := self.subscriptions.catch_up_for(subscription)) is not None:
             keyless = catch_up.keyless
             if not all(keyless.awaited.covers(*span) for span in keyless.due.ranges()):

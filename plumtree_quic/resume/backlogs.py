@@ -26,8 +26,9 @@ from plumtree_quic.pubsub.subscription import (
     buffer_of,
     count_read,
     held_messages,
+    pause,
     reordered_messages,
-    set_paused,
+    unpause,
 )
 from plumtree_quic.resume.position import Position
 from plumtree_quic.resume.readers import Ranges, Reader, Readers, Reread, entries_of, stream_of
@@ -172,7 +173,7 @@ class Backlogs:
         delivery = self._delivery
         incomplete = delivery.incomplete_for(subscription) if self._has_store else ()
         # A part of the previous process's backlog may still be on its way.
-        outstanding = self._outstanding() if reader.backlog else {}
+        outstanding = self._unavailable() if reader.backlog else {}
         missing = [
             Unread(each.stream, *span)
             for each in (reader.backlog.unread if reader.backlog else ())
@@ -195,7 +196,7 @@ class Backlogs:
             closed_at=time.monotonic(),
         )
 
-    def _outstanding(self) -> Ranges:
+    def _unavailable(self) -> Ranges:
         """Return what is being fetched from the peers, or lacks a chunk or a key."""
         restarts = self._delivery.restarts
         incomplete = [] if self._position.undelivered.is_durable else self._delivery.incomplete()
@@ -240,18 +241,18 @@ class Backlogs:
             del self._iterators[name]
 
     def pause_iterators(self) -> None:
-        """Let the application read no more, because the next process gets the same messages."""
+        """Suspend the application's reads, because the next process gets the same messages."""
         for subscription, reader in self._readers:
             options = reader.options
             is_iterator = options.subscriber is None and not options.is_client
             if is_iterator and (reader.can_resume or options.name) and subscription.is_open:
-                set_paused(subscription, True)
+                pause(subscription)
                 self._paused.append(subscription)
 
     def resume_iterators(self) -> None:
         """Undo `pause_iterators`, for a program that drains them once its node has stopped."""
         while self._paused:
-            set_paused(self._paused.pop(), False)
+            unpause(self._paused.pop())
 
     def _of_iterators(self, first_missed: Mapping[StreamKey, int]) -> Iterator[Unfinished]:
         delivery = self._delivery
@@ -405,10 +406,8 @@ class Backlogs:
                 continue
             # In FIFO order, what follows a missing message must come again after it.
             is_in_order = closed.is_open or not self._position.is_held_up(each.stream[0])
-            if (
-                is_in_order
-                and each.first <= (start := first_missed.get(each.stream, 1)) <= each.last
-            ):
+            start = first_missed.get(each.stream, 1)
+            if is_in_order and each.first <= start <= each.last:
                 yield each._replace(first=start)
 
     def _to_ranges(

@@ -67,7 +67,7 @@ class Consumers:
         self._driver.restarts.watch_history(self._on_history)
 
     def _on_history(self, bundle: Bundle) -> None:
-        """No subscriber gets it, but a group's later jobs must not overtake those that it has."""
+        """Tell the groups of a skipped bundle, so that later jobs do not overtake its jobs."""
         if (origin := self._driver.streams.origin_id(bundle.origin)) is not None:
             for group in self._queues:
                 group.history.skip(bundle, origin, time.monotonic())

@@ -77,7 +77,7 @@ class Position:
                 has_backlog = on_end is not None and reader is not None and reader.can_resume
                 keyless += delivery.keyless_seqs(subscription) or ()
                 offset = self.undelivered.suspend(subscription, held if has_backlog else None)
-                if not self.undelivered.has_store:  # the position precedes the others
+                if not self.undelivered.has_store:  # peers resend the rest from the position
                     is_inherited = self._resumption.is_inherited
                     held = [each for each in held if is_inherited(stream_of(each), each.seq)]
                     keyless = []
@@ -104,7 +104,8 @@ class Position:
     def _note_held_up(self) -> None:
         for origin, epoch, seq in self.undelivered.held_up():
             # An inherited message stays in its backlog, because finished ones can follow it.
-            if not self._resumption.is_inherited(key := (origin, epoch), seq):
+            key = (origin, epoch)
+            if not self._resumption.is_inherited(key, seq):
                 self._held_from[key] = min(seq, self._held_from.get(key, seq))
 
     def is_held_up(self, origin: MemberKey) -> bool:

@@ -214,13 +214,12 @@ class Refetched(_Restriction):
 
 @structs.frozen
 class Reread(_Restriction):
-    """For a subscription that reads the store offsets `start` to `end` again.
+    """For a subscription that reads the store again up to the offset `end`.
 
     Attributes:
         remaining: the part of `claimed` that it has yet to get.
     """
 
-    start: int
     end: int
     remaining: Ranges = attrs.Factory(
         lambda self: to_ranges(entries_of(self.claimed)), takes_self=True
@@ -235,7 +234,8 @@ class Reread(_Restriction):
         return super().select(stored, messages)
 
     def _is_reserved(self, stored: StoredBundle) -> bool:
-        return self.start < stored.next_at <= self.end
+        # A large message counts at its first chunk, which can precede the start of the reading.
+        return stored.next_at <= self.end
 
 
 def _overlaps(ranges: Ranges, stored: StoredBundle) -> bool:

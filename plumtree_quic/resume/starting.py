@@ -108,7 +108,7 @@ class Resumption(Feature):
     # The messages of the backlogs that precede the previous process's position.
     _earlier: Ranges = attrs.field(factory=dict, init=False)
     # The messages of the outage that the previous process has passed to `on_deliver`.
-    _delegated: Ranges = attrs.field(factory=dict, init=False)
+    _seen_by_delegate: Ranges = attrs.field(factory=dict, init=False)
     # Each backlog's messages that would have to be reported if they were lost.
     _unreported: dict[Backlog, int] = attrs.field(factory=dict, init=False)
     _claim_deadline: float = attrs.field(default=inf, init=False)
@@ -203,7 +203,7 @@ class Resumption(Feature):
         redelivered = to_ranges(Unread(each.stream, each.seq, each.seq) for each in started)
         if (entry := self.saved_entry(backlog)) is not None:
             unread = to_ranges(entry.backlog.unread)
-            subscription.restriction = Reread(unread, redelivered, entry.start, entry.end)
+            subscription.restriction = Reread(unread, redelivered, entry.end)
         elif (self.reserved or backlog is not None) and not reader.has_own_position:
             claimed = self.owed(backlog, gets_outage=self._gets_outage(reader))
             received = to_ranges(() if backlog is None else backlog.received)
@@ -292,8 +292,8 @@ class Resumption(Feature):
         missed = absence.positions if is_wanted else ()
         self.outage = to_ranges(missed)
         self._inherit([each for each in absence.backlogs if each.name != DELEGATE])
-        delegated = (each.received for each in absence.backlogs if each.name == DELEGATE)
-        self._delegated = to_ranges(next(delegated, ()))
+        seen = (each.received for each in absence.backlogs if each.name == DELEGATE)
+        self._seen_by_delegate = to_ranges(next(seen, ()))
         for _, reader in readers:
             reader.backlog = None
             if self._gets_outage(reader):
@@ -306,12 +306,16 @@ class Resumption(Feature):
         for each in (each for each in missed if each.stream in earlier):
             earlier[each.stream].remove(each.first, wanted[each.stream].highest)
         self._earlier = {key: seqs for key, seqs in earlier.items() if seqs}
-        self.reserved = wanted if self._is_long else self._earlier
+        self.reserved = self._earlier
+        if self._is_long:
+            # Iterators get no backlog now, so they cannot tell what they have already received.
+            received = (each for backlog in absence.backlogs for each in backlog.received)
+            self.reserved = to_ranges([*missed, *unread, *received])
         for subscription, reader in readers:
             self._restrict(subscription, reader)
-        restriction = Refetched(self.outage, {}, self.reserved, self._delegated)
+        restriction = Refetched(self.outage, {}, self.reserved, self._seen_by_delegate)
         self._delivery.delegate_restriction = (
-            restriction if self.reserved or self._delegated else None
+            restriction if self.reserved or self._seen_by_delegate else None
         )
         if absence.is_exact:
             self._expects_absence_until = -inf
@@ -329,10 +333,11 @@ class Resumption(Feature):
             lost = _overlap(to_ranges(backlog.unread).get(stream), ranges)
             self._abandon(backlog, Intervals.of(lost).size, "no peer has them anymore")
         missed = _overlap(self.outage.get(stream), ranges)
-        delegated = self._delegated.get(stream) or Intervals()
-        new = [part for span in missed for part in delegated.missing(*span)]
-        for part in filter(None, (_overlap(delegated, missed), new)):
-            self.on_lost(stream, part)
+        seen = self._seen_by_delegate.get(stream) or Intervals()
+        if repeated := _overlap(seen, missed):
+            self.on_lost(stream, repeated)
+        if unseen := [part for span in missed for part in seen.missing(*span)]:
+            self.on_lost(stream, unseen)
         return Intervals.of(missed).size
 
     # --- losses -----------------------------------------------------------------------------------
@@ -346,13 +351,9 @@ class Resumption(Feature):
         """Whether the delegate or a subscription relies on getting these messages of the outage."""
         has_late_reader = self._has_strict.get(False, False) and not self._is_long
         has_subscriber = self._has_strict.get(True, False)
-        seqs = self._delegated.get(stream) or Intervals()
-        is_delegated = all(seqs.covers(*gap) for gap in gaps)
-        return (
-            has_subscriber
-            or has_late_reader
-            or (self._delivery.has_on_deliver and not is_delegated)
-        )
+        seqs = self._seen_by_delegate.get(stream) or Intervals()
+        is_seen = all(seqs.covers(*gap) for gap in gaps)
+        return has_subscriber or has_late_reader or (self._delivery.has_on_deliver and not is_seen)
 
     def is_last_replica(self, group_handler: str) -> bool:
         """Whether a group has had no other replica since this node stopped."""

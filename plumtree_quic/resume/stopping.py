@@ -69,6 +69,7 @@ class Stopping(Feature):
         has_instance_name: whether the next process may have another name.
 
     Attributes:
+        has_subscribers: see `StateUpdate`.
         has_backlog: whether a neighbor must take messages for this node's own subscriptions.
     """
 
@@ -101,6 +102,7 @@ class Stopping(Feature):
         self._sent_count = 0
         self._has_old_neighbor = False
         self.has_backlog = False
+        self.has_subscribers: bool | None = None
         resumption.before_close = self.backlogs.on_closed
         if not self._is_durable:
             self._restarts.keep_unread(self.backlogs.unread_s)
@@ -164,6 +166,7 @@ class Stopping(Feature):
         topics = topics_of(owed)
         if self._restarts.send_absence(first_missed, backlogs, topics, is_durable=self._is_durable):
             self._sent_count = sum(each.message_count for each in backlogs)
+            self.has_subscribers = None if self._is_durable and topics else bool(topics)
             self.has_backlog = any(each.unread for each in backlogs)
             self._has_old_neighbor = self._restarts.has_old_neighbor
 
@@ -172,7 +175,6 @@ class Stopping(Feature):
         if self._is_durable:
             return
         self._restarts.send_checkpoint(self.position.first_missed())
-        self.backlogs.pause_iterators()
         readers = self._resumption.readers
         if self._delivery.has_on_deliver or any(
             each.is_open and reader.can_resume for each, reader in readers
@@ -236,7 +238,6 @@ class Stopping(Feature):
     def find_in_store(self) -> None:
         """Start looking up the store offset at which each backlog begins."""
         if self._store is not None:
-            self.backlogs.pause_iterators()
             for unfinished in self._collect({}):
                 for unread in unfinished.ranges(0):
                     self._read(unfinished, unread, is_first=True)

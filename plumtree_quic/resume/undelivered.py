@@ -45,7 +45,7 @@ class Undelivered:
         """Discard what a subscription can get again. Return the offset at which to resume.
 
         Held messages go to `backlog` if it is given, so that they rewind no others in the store.
-        The caller then adds the keyless ones too.
+        The caller must then add `Delivery.keyless_seqs` to the same backlog.
         """
         delivery = self._delivery
         offsets = [delivery.next_offset_of(subscription)]

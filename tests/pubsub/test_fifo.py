@@ -101,6 +101,7 @@ def test_long_freeze_of_the_process_does_not_count_as_waiting(frozen_s, is_resta
     rig.queue.on_frozen(frozen_s, rig.now)
     released = [MissingRange(A, 1, 2, 2), 3]
     assert seqs(rig.advance(HOLD_S - 0.1)) == ([] if is_restarted else released)
+    rig.queue.on_frozen(frozen_s, rig.now)  # a second freeze adds nothing
     assert seqs(rig.advance(0.1)) == (released if is_restarted else [])
 
 

@@ -382,12 +382,13 @@ async def test_new_instance_inherits_when_its_whole_identity_was_down(peer_count
         assert (site.handled, site.alarms) == (ORDERS, {})
 
 
-@pytest.mark.parametrize("has_backlog", [False, True])
+@pytest.mark.parametrize("case", ["job in between", "backlog", "no subscriber"])
 @virtual
-async def test_new_instance_inherits_the_outage_through_any_member_of_an_overlay(has_backlog):
+async def test_new_instance_inherits_the_outage_through_any_member_of_an_overlay(case):
+    has_backlog = case == "backlog"
     async with cluster(20, config=CONFIG) as net:
         site, web = Site(net), net[0]
-        billing = await site.start("billing#a", site.handle)
+        billing = await site.start("billing#a", None if case == "no subscriber" else site.handle)
         await asyncio.sleep(10)
         neighbors = inside.driver(billing).core.broadcasts.links.by_peer
         stranger = next(each for each in net if each.id not in [*neighbors, billing.id])
@@ -396,10 +397,13 @@ async def test_new_instance_inherits_the_outage_through_any_member_of_an_overlay
         await stop(billing)
         await publish(web, ORDERS[10:])
         await asyncio.sleep(5)
+        if case == "job in between":
+            await stop(await site.start("billing#migration"))
+            await asyncio.sleep(5)
         addresses, _ = net._harness._allocate_addresses("billing#b")
         net._harness._allocate_addresses = lambda _: (addresses, [stranger.address])
         await site.resume("billing#b")
-        assert site.handled == ORDERS[10:]
+        assert site.handled == ([] if case == "no subscriber" else ORDERS[10:])
         # Nothing has claimed the backlog, so its custodian will report it.
         custodies = (inside.driver(each).core.broadcasts.custody for each in net[:20])
         stops = [stop for each in custodies for stop in each.entrusted.values()]

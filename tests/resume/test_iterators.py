@@ -164,8 +164,6 @@ async def test_iterator_that_reads_during_a_subscribers_stop_repeats_nothing():
 async def test_slow_iterator_reads_nothing_that_its_next_process_gets(storage):
     async def consume(orders):
         async for message in orders:
-            if state.closed.is_set():
-                return  # the process exits
             received.append(message.payload)
             await asyncio.sleep(0.01)
 
@@ -175,16 +173,32 @@ async def test_slow_iterator_reads_nothing_that_its_next_process_gets(storage):
         net.delay(0.05)
         shop = Shop(net, storage)
         await shop.start()
-        state = shop.node._runtime.state
         reading = asyncio.create_task(consume(shop.node.subscribe("orders")))
         await asyncio.sleep(3)
         await net[0].broadcast_many(sent, "orders")
         await asyncio.sleep(0.5)
         await shop.stop()
-        await reading
+        reading.cancel()  # as when the process exits
         await shop.start()
         assert 0 < len(received) < len(sent)
         assert received + payloads(await take_all(shop.node.subscribe("orders"), 15)) == sent
+
+
+@virtual
+async def test_handler_can_read_its_iterator_until_the_deadline():
+    async def work(_):
+        async with net[1].subscribe("orders") as orders:
+            await net[0].broadcast_many(ORDERS, "orders")
+            await asyncio.sleep(0.75 * CONFIG.shutdown_timeout)
+            return (await anext(orders)).payload
+
+    async with cluster(2, config=CONFIG) as net:
+        net[1].handler("work", work)
+        await asyncio.sleep(1)
+        reply = asyncio.create_task(net[0].request(net[1].id, b"", handler="work", timeout=30))
+        await asyncio.sleep(0.01)
+        await net[1].__aexit__(None, None, None)
+        assert await reply == ORDERS[0]
 
 
 @pytest.mark.parametrize("step", ["leave", "shutdown"])

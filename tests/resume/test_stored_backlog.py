@@ -1,15 +1,17 @@
 """A subscriber that resumes from its node's store repeats no finished message."""
 
 import asyncio
+from random import Random
 
 import pytest
 
-from plumtree_quic import MemoryStore
+from plumtree_quic import MemoryStore, PlumtreeConfig
+from plumtree_quic.messages.broadcast import Chunk, Repair
 from plumtree_quic.testing import cluster
 from tests.pubsub.test_checkpoints import withhold_message
 from tests.pubsub.test_graceful import POLICY
 from tests.pubsub.test_missing_keys import withhold_key
-from tests.rigs.private import virtual
+from tests.rigs.private import filter_frames, virtual
 
 pytestmark = pytest.mark.slow
 
@@ -100,3 +102,30 @@ async def test_message_that_lacks_its_key_rewinds_no_other(order, stop_count):
         await start(net, store, handle, "**", **order)
         await asyncio.sleep(10)
     assert finished == [*(b"%d" % index for index in range(stop_count)), b"secret"]
+
+
+@virtual
+async def test_finished_large_message_that_surrounds_the_backlogs_start_is_not_repeated():
+    store, finished = MemoryStore(), []
+    is_slow = True
+
+    async def handle(message):
+        await asyncio.sleep(60 if is_slow and message.payload == b"slow" else 0)
+        finished.append(len(message.payload))
+
+    async with cluster(2, config=PlumtreeConfig(max_message_size=1 << 20)) as net:
+        reader = await start(net, store, handle, concurrency=2)
+        await asyncio.sleep(3)
+        allow = filter_frames(
+            reader, lambda _, at: not isinstance(at, Chunk | Repair) or at.bundle.first == 1
+        )
+        await net[0].broadcast(Random(0).randbytes(200_000), "news")
+        await net[1].broadcast(b"slow", "news")
+        await asyncio.sleep(0.1)
+        allow()
+        await asyncio.sleep(20)
+        await stop(reader)
+        is_slow = False
+        await start(net, store, handle)
+        await asyncio.sleep(10)
+    assert finished == [200_000, 4]

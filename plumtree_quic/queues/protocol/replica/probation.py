@@ -60,7 +60,7 @@ class Probation:
             self._probe_at = now + self._delay_s
 
     def on_attempt(self, job: Job, now: float, *, has_failed: bool, began_at: float = inf) -> None:
-        """Note the outcome of a call. One that began before the failures shows no recovery."""
+        """Note the outcome of a call. The success of one that began earlier ends no streak."""
         if has_failed:
             self._streak_began_at = self._streak_began_at if self._streak else now
             self._streak += 1

@@ -98,7 +98,7 @@ def test_lost_message_holds_up_other_publishers_only_at_the_start_of_its_stream(
         replica.reserve_keys(job(2 * second), 1.0, second)
         replica.receive(job(2 * second + 1, OTHER), second)
         started.append(len(run(replica, second)))
-    assert started == [0, 0, 0, 0, 0, 6, 1, 1, 1, 1]
+    assert started == [0, 0, 0, 0, 0, 0, 7, 1, 1, 1]
 
 
 def test_publishers_that_take_turns_cannot_keep_a_message_waiting():
