@@ -326,7 +326,7 @@ class Stopping(Feature):
             failures.messages_abandoned += count
             logger.warning(
                 "the node is stopping, and %d unfinished messages may not reach its next process; "
-                "that takes a store on disk, or a neighbor that keeps running",
+                "this requires a store on disk, or a neighbor that keeps running",
                 count,
                 extra={"event": "subscriber.unfinished"},
             )
