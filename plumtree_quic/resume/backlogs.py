@@ -18,7 +18,7 @@ from plumtree_quic import structs
 from plumtree_quic.api.buffer import MessageBuffer
 from plumtree_quic.api.message import Message
 from plumtree_quic.intervals import Intervals, to_ranges
-from plumtree_quic.messages.absences import MAX_BACKLOGS, Started, SubscriberName, Unread
+from plumtree_quic.messages.absences import MAX_BACKLOGS, Backlog, Started, SubscriberName, Unread
 from plumtree_quic.pubsub.delivery import Delivery
 from plumtree_quic.pubsub.subscribers import Subscribers
 from plumtree_quic.pubsub.subscription import (
@@ -136,6 +136,10 @@ class _Closed:
     is_transient: bool = False
 
 
+def _merge(*received: Iterable[Unread]) -> tuple[Unread, ...]:
+    return tuple(islice(entries_of(to_ranges(chain(*received))), MAX_RECEIVED_RANGES))
+
+
 @attrs.define(eq=False, repr=False)
 class Backlogs:
     """The backlogs of one running node.
@@ -152,7 +156,8 @@ class Backlogs:
     stopping_at: float = attrs.field(default=inf, init=False)
     _iterators: dict[SubscriberName, _Closed] = attrs.field(factory=dict, init=False)
     _paused: list[AnySubscription] = attrs.field(factory=list, init=False)
-    # See `Restarts.first_repeated`, as of the last `collect`.
+    # The position and `Restarts.first_repeated`, as of the last `collect`.
+    _first_missed: Mapping[StreamKey, int] = attrs.field(factory=dict, init=False)
     _first_repeated: dict[StreamKey, int] = attrs.field(factory=dict, init=False)
     _closed: dict[AnySubscription, _Closed] = attrs.field(factory=dict, init=False)
 
@@ -342,6 +347,7 @@ class Backlogs:
     def collect(self, first_missed: Mapping[StreamKey, int]) -> list[Unfinished]:
         """Return the backlogs as they are now, the most important first."""
         restarts = self._delivery.restarts
+        self._first_missed = first_missed
         self._first_repeated = restarts.first_repeated(first_missed) if first_missed else {}
         backlogs = [*self.of_subscribers(first_missed), *self._of_iterators(first_missed)]
         transient = [each for each in backlogs if each.is_transient]
@@ -380,15 +386,24 @@ class Backlogs:
                 for (stream, seq), stop_count in stops.items()
                 if stream in unread and unread[stream].covers(seq, seq)
             ),
-            received=tuple(islice(self._received(closed, first_missed), MAX_RECEIVED_RANGES)),
+            received=_merge(self._received(closed, first_missed), self._still_repeated(inherited)),
             is_transient=closed.is_transient,
             given_up=given_up,
         )
 
-    def received_by_delegate(self) -> tuple[Unread, ...]:
+    def received_by_delegate(self, earlier: Ranges) -> tuple[Unread, ...]:
         """Return what `on_deliver` has got beyond its node's position, as of the last `collect`."""
         seen = self._delivery.restarts.seen(self._delivery.incomplete())
-        return tuple(islice(self._repeated(seen), MAX_RECEIVED_RANGES))
+        return _merge(self._repeated(seen), self._beyond_position(earlier))
+
+    def _still_repeated(self, inherited: Backlog | None) -> Iterator[Unread]:
+        """Yield what an earlier process has got, if this one has not moved past it."""
+        return self._beyond_position(to_ranges(inherited.received if inherited else ()))
+
+    def _beyond_position(self, ranges: Ranges) -> Iterator[Unread]:
+        for key, seqs in ranges.items():
+            first = self._first_missed.get(key, seqs.highest + 1)
+            yield from (Unread(key, *span) for span in seqs.within(first, seqs.highest))
 
     def _repeated(self, seen: Ranges) -> Iterator[Unread]:
         for key, first in self._first_repeated.items():

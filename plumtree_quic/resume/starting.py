@@ -82,7 +82,8 @@ class Resumption(Feature):
         unclaimed: the backlogs that wait for their subscription.
         outage: the messages that were published while the node was stopped, if it wants them.
         reserved: the messages from the peers that go only to some subscriptions.
-        on_lost: called with those that no peer has.
+        seen_by_delegate: those of the outage that an earlier process has passed to `on_deliver`.
+        on_lost: called with the messages that no peer has.
         before_close: called with each iterator or client subscription that is being closed.
     """
 
@@ -107,8 +108,7 @@ class Resumption(Feature):
     reserved: Ranges = attrs.field(factory=dict, init=False)
     # The messages of the backlogs that precede the previous process's position.
     _earlier: Ranges = attrs.field(factory=dict, init=False)
-    # The messages of the outage that the previous process has passed to `on_deliver`.
-    _seen_by_delegate: Ranges = attrs.field(factory=dict, init=False)
+    seen_by_delegate: Ranges = attrs.field(factory=dict, init=False)
     # Each backlog's messages that would have to be reported if they were lost.
     _unreported: dict[Backlog, int] = attrs.field(factory=dict, init=False)
     _claim_deadline: float = attrs.field(default=inf, init=False)
@@ -293,7 +293,7 @@ class Resumption(Feature):
         self.outage = to_ranges(missed)
         self._inherit([each for each in absence.backlogs if each.name != DELEGATE])
         seen = (each.received for each in absence.backlogs if each.name == DELEGATE)
-        self._seen_by_delegate = to_ranges(next(seen, ()))
+        self.seen_by_delegate = to_ranges(next(seen, ()))
         for _, reader in readers:
             reader.backlog = None
             if self._gets_outage(reader):
@@ -313,9 +313,9 @@ class Resumption(Feature):
             self.reserved = to_ranges([*missed, *unread, *received])
         for subscription, reader in readers:
             self._restrict(subscription, reader)
-        restriction = Refetched(self.outage, {}, self.reserved, self._seen_by_delegate)
+        restriction = Refetched(self.outage, {}, self.reserved, self.seen_by_delegate)
         self._delivery.delegate_restriction = (
-            restriction if self.reserved or self._seen_by_delegate else None
+            restriction if self.reserved or self.seen_by_delegate else None
         )
         if absence.is_exact:
             self._expects_absence_until = -inf
@@ -333,7 +333,7 @@ class Resumption(Feature):
             lost = _overlap(to_ranges(backlog.unread).get(stream), ranges)
             self._abandon(backlog, Intervals.of(lost).size, "no peer has them anymore")
         missed = _overlap(self.outage.get(stream), ranges)
-        seen = self._seen_by_delegate.get(stream) or Intervals()
+        seen = self.seen_by_delegate.get(stream) or Intervals()
         if repeated := _overlap(seen, missed):
             self.on_lost(stream, repeated)
         if unseen := [part for span in missed for part in seen.missing(*span)]:
@@ -351,7 +351,7 @@ class Resumption(Feature):
         """Whether the delegate or a subscription relies on getting these messages of the outage."""
         has_late_reader = self._has_strict.get(False, False) and not self._is_long
         has_subscriber = self._has_strict.get(True, False)
-        seqs = self._seen_by_delegate.get(stream) or Intervals()
+        seqs = self.seen_by_delegate.get(stream) or Intervals()
         is_seen = all(seqs.covers(*gap) for gap in gaps)
         return has_subscriber or has_late_reader or (self._delivery.has_on_deliver and not is_seen)
 

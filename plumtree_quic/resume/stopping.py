@@ -197,7 +197,8 @@ class Stopping(Feature):
             spare -= len(backlog.unread) - len({entry.stream for entry in backlog.unread})
             if backlog.range_count or each.reader.options.subscriber is None:
                 candidates.append(backlog)
-        if self._delivery.has_on_deliver and (received := self.backlogs.received_by_delegate()):
+        received = self.backlogs.received_by_delegate(self._resumption.seen_by_delegate)
+        if self._delivery.has_on_deliver and received:
             candidates.append(
                 Backlog(DELEGATE, is_shared=False, message_count=0, unread=(), received=received)
             )

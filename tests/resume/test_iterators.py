@@ -9,11 +9,12 @@ import pytest
 
 from plumtree_quic import Delegate
 from plumtree_quic.api.subscribe import SubscribeOptions
+from plumtree_quic.messages.broadcast import Repair
 from plumtree_quic.resume.backlogs import CLOSE_GRACE_S
 from plumtree_quic.testing import cluster
 from tests.pubsub.test_handover import CONFIG, ORDERS, Shop, storages
 from tests.rigs import inside
-from tests.rigs.private import payloads, take_all, virtual
+from tests.rigs.private import filter_frames, payloads, take_all, virtual
 
 pytestmark = pytest.mark.slow
 
@@ -252,3 +253,26 @@ async def test_delegate_that_outlasts_a_subscriber_neither_repeats_nor_misses_an
         await asyncio.sleep(down_s)
         await start()
         assert (received, losses) == ([b"slow", *ORDERS], [])
+
+
+@virtual
+async def test_iterator_that_was_ahead_of_the_position_repeats_nothing_after_two_restarts():
+    async with cluster(1, config=CONFIG) as net:
+        shop = Shop(net)
+        await shop.start(shop.index)
+        orders = shop.node.subscribe("news")
+        await asyncio.sleep(3)
+        await net[0].broadcast_many(ORDERS[:3], "orders")
+        stopping = asyncio.create_task(shop.stop())
+        await asyncio.sleep(0.3)
+        await net[0].broadcast_many(ORDERS, "news")
+        assert await read(orders, len(ORDERS)) == ORDERS
+        await stopping
+
+        await shop.start(shop.index)
+        orders = shop.node.subscribe("news")
+        filter_frames(shop.node, lambda _, frame: type(frame) is not Repair)
+        await asyncio.sleep(1)
+        await shop.stop()
+        await shop.start(shop.index)
+        assert await take_all(shop.node.subscribe("news"), 10) == []
