@@ -59,6 +59,11 @@ def check_missed(history):
     for sent in reversed(losses.owed_to(history, "reader-2")):
         if sent.began_at < history.restarts_began_at or history.sibling_calls.get(sent.number):
             continue
+        # A node's own policy is known only while it runs.
+        due_at = min(each.ready_at for each in processes if sent.began_at < each.served_until)
+        denials = history.own_denials["reader-2", sent.topic]
+        if any(each.overlaps(sent.began_at, due_at) for each in denials):
+            continue
         use = next(
             filter(None, (first_use("not resumed", history, p, sent) for p in processes)), None
         )
