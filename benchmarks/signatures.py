@@ -58,7 +58,7 @@ def best_us(work, rounds):
         count = 0
         started = time.perf_counter()
         ends = started + ROUND_S
-        while (now := time.perf_counter()) < ends:
+        while (now := time.perf_counter()) < ends or not count:
             work()
             count += 1
         best = min(best, (now - started) / count)

@@ -11,6 +11,7 @@ from plumtree_quic.admin.metrics import render
 from plumtree_quic.cli.status import show_status, stdout_console
 from plumtree_quic.messages.broadcast import Chunk, Digest, DigestEntry, Gossip, Graft, Repair
 from plumtree_quic.messages.direct import Direct
+from plumtree_quic.proto.broadcast.join.baseline import JoinBaseline
 from plumtree_quic.proto.effects import Missed
 from plumtree_quic.queues.replica.group import Group
 from plumtree_quic.testing import cluster
@@ -316,7 +317,11 @@ async def test_missing_key_alarms_only_for_a_consumer_of_the_topic(
 
 @pytest.mark.parametrize("kind", ["subscriber", "declared group", "undeclared group"])
 @virtual
-async def test_history_without_a_key_alarms_only_if_it_may_be_owed(tmp_path, capsys, kind):
+async def test_history_without_a_key_alarms_only_if_it_may_be_owed(
+    tmp_path, capsys, monkeypatch, kind
+):
+    # A node cannot recognize history in advance if a peer pushes it, or after a restart.
+    monkeypatch.setattr(JoinBaseline, "skip_if_history", lambda *_, **__: False)
     policy = tmp_path / "policy.toml"
     policy.write_text(policy_text(["reader"]))
     losses = Losses()
@@ -336,8 +341,7 @@ async def test_history_without_a_key_alarms_only_if_it_may_be_owed(tmp_path, cap
                 await asyncio.sleep(15)
                 assert ("the key" in str(reader.health())) == (kind == "undeclared group")
                 await asyncio.sleep(10)
-            # A node without a group skips the message as history, and never asks for its key.
-            assert reader.stats()["sealed_unreadable"] == (kind != "subscriber")
+            assert reader.stats()["sealed_unreadable"] == 1
             assert losses.counts["sealed_unreadable"] == (kind == "undeclared group")
             status = reports.status(reader)
             show_status(stdout_console(), status)

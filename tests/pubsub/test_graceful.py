@@ -148,7 +148,7 @@ async def test_restart_during_a_large_message_keeps_the_order(has_store, is_iter
 
 @pytest.mark.parametrize("has_restarted", [False, True])
 @virtual
-async def test_expired_start_of_a_large_message_is_a_loss_only_after_a_restart(has_restarted):
+async def test_expired_start_of_a_large_message_is_kept_only_for_a_restart(has_restarted):
     config = PlumtreeConfig.lan(max_message_size=len(LARGE), message_cache_ttl=15)
     async with cluster(2, config=config) as net:
         net.delay(0.05, net[1])
@@ -168,7 +168,9 @@ async def test_expired_start_of_a_large_message_is_a_loss_only_after_a_restart(h
         await net[1].broadcast(b"later", "news")
         await asyncio.sleep(SETTLE_S)
         assert reader.received[-1] == b"later"
-        assert "tree_ids_missed" in reader.alarms if has_restarted else not reader.alarms
+        assert ("large" in reader.received) == has_restarted
+        # The first process gave up on the stalled message when it stopped.
+        assert reader.alarms == (["order_gaps"] if has_restarted else [])
 
 
 @matrix(topic=["news", "pay.eu"], has_store=[False, True], ci=[("news", False), ("pay.eu", True)])
