@@ -8,7 +8,9 @@ The consumers are:
 
 - Subscribers and iterators, including those of clients. A closed one counts until the node stops.
 - Shared maps, queue groups and `Delegate.on_deliver`.
-- A node that a group names in `keepers=`.
+- A node that a group names in `keepers=`. If it declares `publishers`, it raises no alarm for a gap
+  itself. Either the publisher accounts for its jobs, or the job store asks the replicas about the
+  gap, and reports what they have not had.
 - A store, because `since=` can read it later, unless its node serves or declares a group.
 - A durable subscription, for all topics, until `forget_reader` deletes it.
 
@@ -36,8 +38,8 @@ import attrs
 
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages.builtin_names import OUTBOX_PREFIX
-from plumtree_quic.messages.signed import Bundle, Range
+from plumtree_quic.messages.builtin_names import OUTBOX_PREFIX, UNKEPT_PREFIX
+from plumtree_quic.messages.signed import Bundle, MemberState, Range
 from plumtree_quic.proto.effects import Missed
 from plumtree_quic.pubsub.delivery import Delivery
 from plumtree_quic.queues.service import QueueService
@@ -45,6 +47,7 @@ from plumtree_quic.resume.starting import Resumption
 from plumtree_quic.store.contract import BOOKMARK_NAME, MessageStore, StreamKey
 
 if TYPE_CHECKING:
+    from plumtree_quic.queues.protocol.job_store.offer_planner import OfferPlanner
     from plumtree_quic.queues.replica.group import Group
 
 # As many streams as a baseline can have.
@@ -113,11 +116,11 @@ class Consumers:
             resumption.is_outage_needed(stream, gaps)
             or self._is_archive()
             or self._has_durable_subscription()
-            or self._is_keeper(stream, gaps)
             or any(
                 resumption.is_last_replica(group.handler) and not self._is_kept(group, stream)
                 for group in self._queues
             )
+            or self._is_gap_needed_by_keeper(stream, gaps)
         )
 
     def need_revoked_bundle(self, bundle: Bundle) -> bool:
@@ -146,11 +149,15 @@ class Consumers:
             self._has_subscriber(topics, bundle)
             or self._is_archive()
             or self._has_durable_subscription()
-            or self._is_keeper(stream, gaps if bundle is None else [bundle.whole_range])
             or any(
                 not (self._is_kept(group, stream, bundle) or _has_finished(group, bundle))
                 for group in self._queues
                 if _wants(group, topics)
+            )
+            or (
+                self._is_gap_needed_by_keeper(stream, gaps)
+                if gaps
+                else bool(self._groups_lacking(stream, [bundle.whole_range] if bundle else ()))
             )
         )
 
@@ -171,13 +178,33 @@ class Consumers:
         names = () if self._store is None else self._store.reader_names
         return any(name != BOOKMARK_NAME for name in names)
 
-    def _is_keeper(self, stream: StreamKey, ranges: Sequence[Range]) -> bool:
+    def _groups_lacking(self, stream: StreamKey, ranges: Sequence[Range]) -> "list[OfferPlanner]":
+        """Return the groups that name this node as a keeper, and whose jobs it may have missed."""
         job_store = self._queues.job_store
         groups = () if job_store is None else job_store.directory.groups
-        return any(
-            each.ledger.shape.is_named and not each.ledger.is_refilled(stream, ranges)
-            for each in groups
-        )
+        named = (each for each in groups if each.ledger.shape.is_named)
+        return [each for each in named if not each.ledger.is_refilled(stream, ranges)]
+
+    def _is_gap_needed_by_keeper(self, stream: StreamKey, gaps: Sequence[Range]) -> bool:
+        """Leave a gap to its publisher or the job store, unless this node has only extra copies."""
+        origin = self._driver.streams.origin_id(stream[0])
+        for group in self._groups_lacking(stream, gaps):
+            declared = group.ledger.declared
+            if declared is None or not declared.has_publishers:
+                return True
+            is_publisher = origin is None or declared.takes(origin, self._driver.node_id)
+            if is_publisher and not self._reports_own_jobs(stream, declared.name):
+                group.add_missed(stream, declared.seen.missing(stream, gaps))
+        return False
+
+    def _reports_own_jobs(self, stream: StreamKey, group: str) -> bool:
+        """Whether a stream's publisher is known to offer its jobs, or to report their loss."""
+        member = self._driver.members.get(stream[0])
+        if member is None or member.epoch != stream[1]:
+            return False
+        may_have_crashed = member.state not in (MemberState.ALIVE, MemberState.LEFT)
+        is_safe = member.record.has_disk_outbox or not may_have_crashed
+        return is_safe and not member.record.has_handler(UNKEPT_PREFIX + group)
 
     def _is_kept(self, group: Group, stream: StreamKey, bundle: Bundle | None = None) -> bool:
         return group.is_kept_by_publisher(stream) or self._is_declared(group, stream, bundle)

@@ -95,12 +95,17 @@ class OfferSender:
     async def _offer(
         self, target: Process, member: NodeId, stream: Process, seqs: Intervals
     ) -> None:
-        """Send these messages in pages, for as long as the replica has room."""
+        """Send these messages in pages, for as long as the replica has room.
+
+        Sleeping jobs get a single page, so that a job that wakes or arrives can go next.
+        """
         group = self._group
+        is_asleep = (stream, seqs.lowest) in group.ledger.pending.asleep
         page: list[StoredBundle] = []
         size = 0
         count = 0
-        limit = self._page_limit(member, stream, seqs.lowest)
+        unsent = seqs.lowest
+        limit = self._page_limit(member, stream, unsent)
         async for stored in self._reader.read(stream, seqs):
             bundle = stored.bundle
             if not self._is_acceptable(bundle):
@@ -112,9 +117,9 @@ class OfferSender:
                     return
                 # A large message counts as offered once all of its chunks are.
                 if not bundle.chunk_index:
-                    span = (seqs.lowest, bundle.first - 1)
-                    self._on_offered(target, stream, span)
-                    if not group.room:
+                    self._on_offered(target, stream, seqs.within(unsent, bundle.first - 1))
+                    unsent = bundle.first
+                    if is_asleep or not group.room:
                         return
                 page = []
                 size = 0
@@ -124,12 +129,12 @@ class OfferSender:
             size += bundle_size
             count += bundle.count
         if await self._send(target, member, page):
-            self._on_offered(target, stream, (seqs.lowest, seqs.highest))
+            self._on_offered(target, stream, seqs.within(unsent, seqs.highest))
 
-    def _on_offered(self, target: Process, stream: Process, span: Range) -> None:
-        self._group.on_offered(target, stream, span, time.monotonic())
+    def _on_offered(self, target: Process, stream: Process, ranges: list[Range]) -> None:
+        self._group.on_offered(target, stream, ranges, time.monotonic())
         if self._group.ledger.declared is not None or stream in self._own:
-            self.refusals.on_offered(target, stream, span)
+            self.refusals.on_offered(target, stream, ranges)
 
     def _page_limit(self, member: NodeId, stream: Process, first: int) -> int:
         """Return the maximum size of a page that begins with this message."""

@@ -21,7 +21,7 @@ from plumtree_quic.concurrency.user_code import UserCall, isolate
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.config.patterns import compile_patterns
 from plumtree_quic.driver.clocks import wall_ms
-from plumtree_quic.errors import NodeClosed, NotAllowed, PlumtreeError
+from plumtree_quic.errors import GiveUp, NodeClosed, NotAllowed, PlumtreeError
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages.builtin_names import (
     GROUP_PREFIX,
@@ -470,11 +470,15 @@ class Group(NodeSubscriber):
         finally:
             del failure  # see concurrency/user_code.py
 
+    def _is_final(self, error: BaseException) -> bool:
+        """With `retry_for`, a payload that this worker cannot decode may suit a newer one."""
+        return isinstance(error, GiveUp if self.work.retry_for_s else FINAL_ERRORS)
+
     def _plan_long_retry(self, entry: Entry, failure: Failure) -> int | None:
         """Return the time of a failed job's next attempt, if `retry_for` allows one."""
         message = failure.message
         window_ms = int(1000 * self.work.retry_for_s)
-        is_final = not window_ms or entry.is_done or isinstance(failure.error, FINAL_ERRORS)
+        is_final = not window_ms or entry.is_done or self._is_final(failure.error)
         if is_final or self.is_stopped or self.replica.is_leaving:
             return None
         began_ms = max(entry.sent_at, due_ms_of(message.headers))
@@ -524,7 +528,7 @@ class Group(NodeSubscriber):
             entry.is_dropped = False
             return True
         # The shutdown can cause any error, for example by closing the application's database.
-        if replica.is_leaving and not isinstance(failure.error, FINAL_ERRORS):
+        if replica.is_leaving and not self._is_final(failure.error):
             is_cut_short = failure.is_interrupted or not self._state.accepts_broadcasts
             # A job store that is offline may return, and offer it to the next replica.
             may_succeed_later = is_cut_short or self.work.is_durable_group
@@ -692,8 +696,8 @@ class Group(NodeSubscriber):
         self._abandoned_count = max(count, self._abandoned_count)
 
     def _is_taken_over(self, entry: Entry) -> bool:
-        """A sleeping job outlasts every drain, so it must not seem lost if keepers stop first."""
-        if entry.is_asleep and self._offers and self._offers.was_kept(entry.stream, entry.seq):
+        """Whether a keeper has a job, even one that has stopped, or another version takes it."""
+        if self.replica.backlog.streams[entry.stream].is_kept(entry.seq):
             return True
         return self._turns is not None and self._turns.takes_over(entry)
 

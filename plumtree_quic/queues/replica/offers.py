@@ -61,8 +61,6 @@ class Offers:
     _keep_order: Callable[[float], None]
     _waits_for: Callable[[], tuple[str, ...]]
     _stopping: set[Process] = attrs.field(factory=set)  # the job stores whose jobs end with them
-    # For each stream of the backlog, its last message while a keeper with `publishers` was live.
-    _kept_through: dict[Process, int] = attrs.field(factory=dict)
     _buckets: dict[NodeId, TokenBucket] = attrs.field(factory=dict)
     _named: dict[MemberKey, int] = attrs.field(factory=dict)  # the epoch of each keeper
     _keepers_with_publishers: dict[MemberKey, tuple[str, ...]] = attrs.field(factory=dict)
@@ -124,8 +122,12 @@ class Offers:
                 if state.asked_by != process or question.first < state.asked_from:
                     state.asked_by = process
                     state.asked_from = question.first
-                if question.stream[0] in own and self.is_on_disk(process):
+                if not self.is_on_disk(process):
+                    continue
+                if question.stream[0] in own:
                     self._replica.share_on_disk(question.stream)
+                elif self._driver.policy.may_relay(caller):
+                    self._replica.share_kept(*question)
         shape = self._description.shape
         answer = attrs.evolve(
             self._answers.answer(caller, offer, now),
@@ -293,10 +295,6 @@ class Offers:
         # A keeper has only the messages since it started, unless its message store is older.
         return self.has_keeper(sent_at) or self.has_keeper_with_publishers(stream)
 
-    def was_kept(self, stream: Process, seq: int) -> bool:
-        """Whether a message had arrived while a keeper was storing its stream."""
-        return seq <= self._kept_through.get(stream, 0)
-
     def outlives_publisher(self, stream: Process) -> bool:
         """Whether a stream's backlog is known to remain in a store if its publisher stops."""
         oldest = next(self._replica.backlog.between(stream, 1, MAX_SEQ), None)
@@ -314,15 +312,9 @@ class Offers:
             self._keepers_with_publishers.pop(key, None)
         members = self._driver.members
         self._stopping &= {(each.key, each.epoch) for each in members if self._stopping}
-        streams = self._replica.backlog.streams.items()
-        for stream, state in streams:
+        for stream, state in self._replica.backlog.streams.items():
             if state.parcels.held:
                 state.is_on_disk = self.is_on_disk(stream)
-        self._kept_through = {
-            at: last if self.has_keeper_with_publishers(at) else self._kept_through.get(at, 0)
-            for at, state in (streams if self._replica.backlog.asleep.entries else ())
-            if (last := state.parcels.held.highest)
-        }
         self.results.check()
         self._has_unheard_keeper = not self.has_keeper() and any(
             each.is_live and self._driver.policy.may_relay(each.node_id)

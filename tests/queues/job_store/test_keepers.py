@@ -613,7 +613,7 @@ def test_large_message_is_offered_although_later_ones_were_offered_before_its_la
     add(1, 9)
     group.choose(0.0, lambda _: True)
     group.on_answer(group.make_offer(replica, 0.0), Answer(counter=1, room=10), 0.0)
-    group.on_offered(replica, stream, (1, 9), 0.0)
+    group.on_offered(replica, stream, [(1, 9)], 0.0)
     assert group.next_due() is None
     add(2)
     assert group.next_due()[1].ranges() == [(2, 2)]

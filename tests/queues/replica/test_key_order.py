@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import random
 import time
 
 import pytest
@@ -10,7 +11,8 @@ from plumtree_quic import PlumtreeConfig
 from plumtree_quic.messages.broadcast import Repair
 from plumtree_quic.proto.core import Core
 from plumtree_quic.testing import cluster
-from tests.rigs.durable import KEYS, Shop
+from tests.queues.job_store.test_sleeping import delay
+from tests.rigs.durable import KEYS, Shop, number_of
 from tests.rigs.private import filter_frames, virtual
 from tests.rigs.workers import Worker
 
@@ -190,3 +192,44 @@ async def test_replacements_merge_the_backlogs_of_a_fast_and_a_slow_keeper(count
         net.delay(0.05, far)
         await shop.add(count)
         await assert_ordered(shop)
+
+
+@pytest.mark.parametrize("ending", ["stop", "crash"])
+@virtual
+async def test_delayed_jobs_keep_their_place_when_all_replicas_are_replaced(ending):
+    times = {}
+    starts = {}
+
+    async def before_call(_worker, message):
+        starts.setdefault(number_of(message), time.monotonic())
+
+    async def publish():
+        rng = random.Random(1)
+        for _ in range(200):
+            delay_s = rng.choice([0, 0, rng.uniform(1, 15)])
+            times[shop.sent] = time.time() + delay_s
+            await (
+                delay(shop, delay_s) if delay_s else shop.publish(1, interval_s=0, padding=9_000)
+            )
+            await asyncio.sleep(0.1)
+
+    async with cluster(0, config=CONFIG) as net:
+        shop = Shop(net, call_s=1.0)
+        shop.before_call = before_call
+        await shop.open(store=None)
+        await shop.add(2)
+        publishing = asyncio.create_task(publish())
+        await asyncio.sleep(8)
+        if ending == "stop":
+            await shop.stop()
+        else:
+            shop.crash()
+        await publishing
+        await asyncio.sleep(40)
+        net.delay(0.05)
+        await shop.add(2)
+        await asyncio.sleep(60)
+        assert (shop.missing, +shop.losses) == ([], {})
+    for first, second in itertools.permutations(times, 2):
+        if first % KEYS == second % KEYS and times[first] + 0.5 < times[second]:
+            assert starts[first] < starts[second], (first, second)

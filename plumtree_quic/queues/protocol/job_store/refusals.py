@@ -5,6 +5,7 @@ otherwise wait forever, where nobody can retry or discard it.
 """
 
 from collections import defaultdict
+from collections.abc import Sequence
 from itertools import islice
 from math import inf
 
@@ -31,9 +32,9 @@ class Refusals:
     _suspected: SeqSets[Process] = attrs.field(factory=SeqSets)
     _check_at: float = -inf
 
-    def on_offered(self, replica: Process, stream: Process, span: Range) -> None:
+    def on_offered(self, replica: Process, stream: Process, ranges: Sequence[Range]) -> None:
         """Note that a replica has been sent these messages."""
-        self._offered[replica][stream].add(*span)
+        self._offered[replica].add(stream, ranges)
 
     def take(self, now: float) -> dict[Process, list[Range]]:
         """Return the pending messages that have been refused for a whole interval."""

@@ -37,7 +37,7 @@ class Assigner:
     _members: ReplicaContext
     _schedule: Schedule
     _is_keyed: bool
-    barriers: Barriers = attrs.field(factory=Barriers)
+    barriers: Barriers
     reservations: Reservations = attrs.field(factory=Reservations)
     arrived_by: float = inf
     must_wait: Callable[[Entry], bool] | None = None
@@ -135,7 +135,8 @@ class Assigner:
         """Make a declined message wait for the earlier ones of its key, which the decliner runs."""
         earlier = self._last_remote_by_key.get(entry.key)
         peer = self._peers.get(earlier.owner) if earlier and earlier.owner else None
-        if earlier and peer and peer.has_declined(entry) and earlier.sent_at <= entry.sent_at:
+        # The decliner cannot read a due time, so it starts nothing later than `entry.sent_at`.
+        if earlier and peer and peer.has_declined(entry) and earlier.time_ms <= entry.sent_at:
             self._schedule.predecessors[entry] = earlier
 
     def trim(self, backlog: Backlog) -> None:

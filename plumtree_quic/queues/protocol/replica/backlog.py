@@ -1,6 +1,7 @@
 """A replica's backlog: every message of its group that no replica is known to have handled."""
 
 import heapq
+import sys
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, filterfalse
@@ -82,6 +83,11 @@ class Entry:
         """Its place in its key's order: the later of its publication and its due time."""
         return max(self.sent_at, self.due_ms)
 
+    @property
+    def is_delayed(self) -> bool:
+        """Whether that is later than its place among its publisher's messages."""
+        return self.due_ms > self.sent_at
+
 
 @structs.define(eq=False)
 class Parcel:
@@ -162,13 +168,15 @@ class StreamState:
     `lost` has the hidden messages that were reported as lost. `unsaved_count` is how many of its
     jobs have finished since a job store last had the results, and `is_stored` whether a job store
     is known to have them in a message store. `is_on_disk` is whether the publisher is known to
-    offer the unfinished ones again after a restart.
+    offer the unfinished ones again after a restart. `kept` spans the messages that keepers with a
+    disk have asked any replica about, and so offer again or report as lost.
     """
 
     origin: NodeId | None = None
     unsaved_count: int = 0
     is_stored: bool = False
     is_on_disk: bool = False
+    kept: Range | None = None
     updated_at: float = -inf
     asked_by: Process | None = None
     asked_from: int = 0
@@ -182,6 +190,17 @@ class StreamState:
     declined_count: int = 0
     marks: dict[Mark, Intervals] = attrs.field(factory=dict)
     parcels: BundleIndex[Parcel] = attrs.field(factory=BundleIndex)
+
+    def extend_kept(self, first: int, last: int) -> bool:
+        """Add a range to `kept`. Return whether that has grown."""
+        previous = self.kept
+        lowest, highest = previous or (first, last)
+        self.kept = min(first, lowest), max(last, highest)
+        return self.kept != previous
+
+    def is_kept(self, seq: int) -> bool:
+        """Whether `kept` has a message."""
+        return self.kept is not None and self.kept[0] <= seq <= self.kept[1]
 
     def forget(self, first: int, last: int) -> None:
         """Remove the declines and marks of messages that are done."""
@@ -245,6 +264,15 @@ class Backlog:
             for seq in range(max(first, parcel.first), min(last, parcel.last) + 1):
                 if seq in parcel.entries:
                     yield parcel.entries[seq]
+
+    def last_sent_before(self, origin: MemberKey, epoch: int, seq: int) -> int:
+        """Return when a publisher sent its last pending message before a position, or 0."""
+        parcels = (
+            state.parcels.last_before(seq if stream[1] == epoch else sys.maxsize)
+            for stream, state in self.streams.items()
+            if stream[0] == origin and stream[1] <= epoch
+        )
+        return max((each.sent_at for each in parcels if each is not None), default=0)
 
     def in_publishing_order(self) -> Iterator[Entry]:
         """Iterate over a snapshot: each publisher in its own order, merged by their clocks.
@@ -496,7 +524,7 @@ class Backlog:
 
 def move_delayed(entries: Iterator[Entry], candidates: Iterable[Entry]) -> Iterator[Entry]:
     """Move those of the ordered `entries` that are delayed `candidates` to their due times."""
-    if not (delayed := [each for each in candidates if each.due_ms > each.sent_at]):
+    if not (delayed := [each for each in candidates if each.is_delayed]):
         return entries
     others = filterfalse(set(delayed).__contains__, entries)
     delayed.sort(key=attrgetter("due_ms", "stream", "seq"))

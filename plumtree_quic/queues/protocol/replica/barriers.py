@@ -5,6 +5,9 @@ messages wait only while the barrier is fresh (see reservations.py), or while th
 stops (rule 8 in replica.py). A replica also sets barriers for itself, at the messages that FIFO
 order holds back, and for a joining replica (see horizon.py).
 
+A delayed job can come before a barrier, and yet be due after the missing messages. It waits too,
+unless it was due by the time that the last pending message before the barrier was published.
+
 A message that a full backlog has left to its job store is overtaken by its own publisher's later
 ones only in these cases:
 
@@ -17,6 +20,7 @@ ones only in these cases:
 import heapq
 from collections import defaultdict
 from collections.abc import Callable
+from itertools import chain
 
 import attrs
 
@@ -39,8 +43,12 @@ MOVING_S = 2.0
 
 @attrs.define(eq=False, repr=False)
 class Barriers:
-    """The barriers from job stores, by ID, and those that other replicas pass on, by process."""
+    """The barriers from job stores, by ID, and those that other replicas pass on, by process.
 
+    See `Backlog` for `last_sent_before`.
+    """
+
+    _last_sent_before: Callable[[MemberKey, tuple[int, int]], int]
     _by_source: dict[NodeId | Process, tuple[float, Positions]] = attrs.field(factory=dict)
     # For each publisher, the (epoch, sequence number) of the first message that must wait.
     active: dict[MemberKey, tuple[int, int]] = attrs.field(factory=dict)
@@ -49,6 +57,12 @@ class Barriers:
     _parked: defaultdict[MemberKey, list[tuple[int, int, Entry]]] = attrs.field(
         factory=lambda: defaultdict(list)
     )
+    # The delayed jobs that wait for their time's turn rather than their number's, with that time.
+    _delayed: defaultdict[MemberKey, list[tuple[int, Process, int, Entry]]] = attrs.field(
+        factory=lambda: defaultdict(list)
+    )
+    # Caches `_last_sent_before` until the next `update`.
+    _complete_until: dict[MemberKey, int] = attrs.field(factory=dict)
     _checked_at: float = 0.0
     _is_held: bool = False
     _waited_s: float = 0.0
@@ -83,25 +97,45 @@ class Barriers:
 
     def park(self, entry: Entry) -> bool:
         """Keep a message until `update` returns it, if it must wait."""
-        if not self.holds(entry.stream, entry.seq):
-            return False
         origin, epoch = entry.stream
-        heapq.heappush(self._parked[origin], (epoch, entry.seq, entry))
+        if self.holds(entry.stream, entry.seq):
+            heapq.heappush(self._parked[origin], (epoch, entry.seq, entry))
+        elif self.holds_delayed(entry):
+            heapq.heappush(self._delayed[origin], (entry.time_ms, entry.stream, entry.seq, entry))
+        else:
+            return False
         return True
 
     def holds(self, stream: Process, seq: int) -> bool:
-        """Whether a message must wait."""
+        """Whether a message must wait because of its position."""
         origin, epoch = stream
         return origin in self.active and (epoch, seq) >= self.active[origin]
+
+    def holds_delayed(self, entry: Entry) -> bool:
+        """Whether a job must wait because of its due time."""
+        origin = entry.stream[0]
+        if not (entry.is_delayed and origin in self.active):
+            return False
+        if origin not in self._complete_until:
+            self._complete_until[origin] = self._last_sent_before(origin, self.active[origin])
+        return entry.time_ms > self._complete_until[origin]
 
     def load_behind(self, backlog: Backlog) -> tuple[int, int]:
         """Return the number and size of the pending messages that must wait, at any replica."""
         parcels: list[Parcel] = []
         for (origin, epoch), state in backlog.streams.items() if self.active else ():
-            if self.holds((origin, epoch), last := state.parcels.held.highest):
+            if origin in self._delayed:
+                parcels += filter(self._holds_part_of, state.parcels.snapshot())
+            elif self.holds((origin, epoch), last := state.parcels.held.highest):
                 barrier_epoch, seq = self.active[origin]
                 parcels += state.parcels.between(seq if epoch == barrier_epoch else 1, last)
         return sum(len(each.entries) for each in parcels), sum(each.size for each in parcels)
+
+    def _holds_part_of(self, parcel: Parcel) -> bool:
+        if self.holds(parcel.stream, parcel.last):
+            return True
+        entries = parcel.entries.values() if parcel.has_delays else ()
+        return any(self.holds_delayed(each) for each in entries if not each.is_asleep)
 
     def is_moving(self, now: float) -> bool:
         """Whether a job store is making progress."""
@@ -119,14 +153,15 @@ class Barriers:
     @property
     def parked_count(self) -> int:
         """The number of waiting messages, including those that are done by now."""
-        return sum(map(len, self._parked.values()))
+        return sum(map(len, chain(self._parked.values(), self._delayed.values())))
 
     def clear_parked(self) -> None:
         """Forget the waiting messages, because all messages are assigned again."""
         self._parked.clear()
+        self._delayed.clear()
 
     def update(self, now: float, *, has_room: bool) -> list[Entry]:
-        """Return the messages that may start, in order. Without room, waiting would deadlock."""
+        """Return the messages to assign again. Without room, waiting would deadlock."""
         cutoff = now - BARRIER_TIMEOUT_S
         self._by_source = {key: each for key, each in self._by_source.items() if each[0] > cutoff}
         rows = tuple(row for _, each in self._by_source.values() for row in each)
@@ -146,6 +181,12 @@ class Barriers:
                 released.append(heapq.heappop(parked)[2])
             if not parked:
                 del self._parked[origin]
+        self._complete_until.clear()
+        for origin, delayed in list(self._delayed.items()):
+            while delayed and not self.holds_delayed(delayed[0][3]):
+                released.append(heapq.heappop(delayed)[3])
+            if not delayed:
+                del self._delayed[origin]
         return released
 
 

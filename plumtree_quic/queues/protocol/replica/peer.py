@@ -362,9 +362,10 @@ class PeerReplica:
 
 
 def _describe_streams(rows: SeqRanges, backlog: Backlog, now: float) -> dict[str, Any]:
-    """Return `Report.idle` and `Report.on_disk` for the streams in these rows."""
+    """Return `Report.idle`, `on_disk` and `kept` for the streams in these rows."""
     states = {stream: state for stream, _ in rows if (state := backlog.streams.get(stream))}
     return {
         "idle": tuple((at, ceil(max(0.0, now - each.updated_at))) for at, each in states.items()),
         "on_disk": tuple(stream for stream, state in states.items() if state.is_on_disk),
+        "kept": tuple((stream, state.kept) for stream, state in states.items() if state.kept),
     }

@@ -48,7 +48,8 @@ Replicas send each other reports, and follow these rules:
     A borrower claims a message at once or never, and then reports it like its own. See loans.py.
 13. In a durable group, leave the jobs to a version with other topics while that has the turn. Apply
     rule 8 again when you take over. See versions.py.
-14. Start no message that is asleep. It has no slot and no key meanwhile. See sleepers.py.
+14. Start no message that is asleep. It has no slot and no key meanwhile. Among those of its key,
+    it counts as published when it is due (`Entry.time_ms`). See sleepers.py.
 15. In a group without keys, leave a retry to a replica that has not tried it. See retries.py.
 
 Why no message runs twice: of two replicas, the one with the lower score starts a message only
@@ -106,7 +107,8 @@ Rule  The job waits for         Until                                    At most
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
+from functools import cache, partial
+from itertools import islice
 from math import ceil, inf
 from operator import attrgetter
 
@@ -129,7 +131,7 @@ from plumtree_quic.messages.signed import Range
 from plumtree_quic.queues.protocol.replica import failures, horizon, sleepers, spares
 from plumtree_quic.queues.protocol.replica.assigner import SLICE_MESSAGES, Assigner
 from plumtree_quic.queues.protocol.replica.backlog import Backlog, Declined, Entry, Parcel
-from plumtree_quic.queues.protocol.replica.barriers import BARRIER_TIMEOUT_S
+from plumtree_quic.queues.protocol.replica.barriers import BARRIER_TIMEOUT_S, Barriers
 from plumtree_quic.queues.protocol.replica.forwarder import FORWARD_DELAY_S, MAX_BACKLOG_AGE_S
 from plumtree_quic.queues.protocol.replica.handover import Handover
 from plumtree_quic.queues.protocol.replica.holders import (
@@ -169,6 +171,8 @@ RECOVERY_S = 2.0
 # Different publishers' messages can be put in order only once all have arrived.
 MAX_RECOVERY_S = 8.0
 RECOVERY_POLL_S = 0.05
+# How often a leaving replica checks that job stores still have the due jobs that it leaves asleep.
+LEFT_ASLEEP_POLL_S = 0.25
 # The messages of a key keep their order across publishers if they are published this far apart.
 KEY_ORDER_S = 0.5
 # A durable group remembers an idle stream's results for as long as its publisher could offer the
@@ -290,8 +294,8 @@ class Replica:
     _sweep_at: float = -inf
     _horizon_check_at: float = inf
     _wake_at: float = inf
-    # Whether it leaves a job with a key to the next replica. No sleeping one may overtake that.
-    _has_left_keyed_job: bool = False
+    # Since this Unix time, it leaves new jobs with keys to the next replica. See `_wake_due`.
+    _wakes_until_ms: float = inf
     _own_horizon: dict[Process, int] = attrs.field(factory=dict)
     # For each publisher, the epoch and number of the latest message that has bypassed FIFO order.
     _forwarded: dict[MemberKey, tuple[int, int]] = attrs.field(factory=dict)
@@ -305,7 +309,8 @@ class Replica:
         self.is_recovering = self._is_durable
         self.spares = Spares(self._max_messages, self._max_bytes)
         self._schedule = Schedule(Slots(self._concurrency, self._max_retrying), self._isolation)
-        self._assigner = Assigner(self._members, self._schedule, self._is_keyed)
+        barriers = Barriers(lambda origin, at: self.backlog.last_sent_before(origin, *at))
+        self._assigner = Assigner(self._members, self._schedule, self._is_keyed, barriers)
         self._handover = Handover(self._assigner, self._is_kept, self._is_durable)
         self.loans = Loans(
             members=self._members,
@@ -344,6 +349,8 @@ class Replica:
     def ignore_later_messages(self, now: float, held_back: Iterable[Parcel]) -> None:
         """See `Handover.ignore_later_messages`."""
         self._handover.ignore_later_messages(self.backlog, held_back, now)
+        if self._is_keyed and self._is_durable:
+            self._wakes_until_ms = min(self._wakes_until_ms, self._wall_ms())
 
     def stop_calls(self) -> None:
         """Note that `take` will not be called again."""
@@ -483,9 +490,6 @@ class Replica:
         """Return whether a parcel from gossip is left to its job store. If not, call `receive`."""
         stream = parcel.stream
         is_too_late = self.is_leaving and self._handover.is_too_late(parcel, self.active_peers())
-        if is_too_late and parcel.entries and self._is_keyed and self._is_durable:
-            self._has_left_keyed_job = True
-            self._update_wake_at(now)
         if is_too_late and self._is_in_outbox(stream) and not self._outlives_publisher(stream):
             return True  # or a stopping publisher would count it as taken, and raise no error
         self._is_deferring = not self.room(RESUME_SHARE if self._is_deferring else DEFER_SHARE)
@@ -602,9 +606,13 @@ class Replica:
         # A wait for room reserves no key, which would hold up the jobs that must make that room.
         if stream in self._deferred:
             return False
-        is_missing = self.received_through(stream, seq) < seq
-        has_room = self.room(ROOM_SHARE) > 0
-        return is_missing or (has_room and self._assigner.barriers.holds(stream, seq))
+        if self.received_through(stream, seq) < seq:
+            return True
+        if not self.room(ROOM_SHARE):
+            return False
+        barriers = self._assigner.barriers
+        entries = self.backlog.between(stream, seq, seq)
+        return barriers.holds(stream, seq) or any(map(barriers.holds_delayed, entries))
 
     def _update_reservations(self, now: float) -> None:
         self._assigner.update_reservations(self._is_waiting, now)
@@ -879,14 +887,15 @@ class Replica:
         self._update_wake_at(now)
 
     def _update_wake_at(self, now: float) -> None:
-        next_ms = inf if self._has_left_keyed_job else self.backlog.asleep.next_ms
-        self._wake_at = now + (next_ms - self._wall_ms()) / 1000
+        next_ms = self.backlog.asleep.next_ms
+        wait_s = (next_ms - self._wall_ms()) / 1000
+        is_left_asleep = wait_s <= 0 and next_ms > self._wakes_until_ms
+        self._wake_at = now + (LEFT_ASLEEP_POLL_S if is_left_asleep else wait_s)
 
     def _wake_due(self, now: float) -> None:
         """Schedule a slice of the messages whose time has come."""
-        now_ms = self._wall_ms()
         due: list[Entry] = []
-        while len(due) < SLICE_MESSAGES and (entry := self.backlog.asleep.first_due(now_ms)):
+        for entry in islice(self._due_sleepers(), SLICE_MESSAGES):
             self.backlog.wake(entry)
             entry.retry_at = now
             if not self.is_leaving:  # or the hand-over would not be responsible for it
@@ -894,6 +903,32 @@ class Replica:
             due.append(entry)
         self._assigner.add(due)
         self._update_wake_at(now)
+
+    def _due_sleepers(self) -> Iterator[Entry]:
+        """Yield the messages to wake. Wake each before asking for the next.
+
+        A job could overtake a new one of its key that this replica leaves to the next. It then
+        stays asleep, unless it would be lost.
+        """
+        now_ms = self._wall_ms()
+        asleep = self.backlog.asleep
+        while entry := asleep.first_due(min(now_ms, self._wakes_until_ms)):
+            yield entry
+        if asleep.first_due(now_ms) is None:
+            return
+        is_kept = cache(self._outlives_group)
+        at_risk = (
+            entry
+            for entry, parcel in asleep.entries.items()
+            if entry.due_ms <= now_ms and not (parcel.is_declared or is_kept(entry.stream))
+            if not self.backlog.streams[entry.stream].is_kept(entry.seq)
+        )
+        yield from sorted(at_risk, key=attrgetter("time_ms", "stream", "seq"))
+
+    def _outlives_group(self, stream: Process) -> bool:
+        """Whether a job store offers a stream's jobs again after all replicas have stopped."""
+        is_replica = stream == self.process or stream in self.peers
+        return self._outlives_publisher(stream) if is_replica else self._is_kept(stream)
 
     def _drop_awaited_sleepers(self, now: float) -> None:
         """Give up the sleeping messages that would hold up a decliner's later ones (rule 3)."""
@@ -960,6 +995,12 @@ class Replica:
             state.is_on_disk = True
             for peer in self.active_peers():
                 peer.unsent_received.add(stream, state.received.ranges())
+
+    def share_kept(self, stream: Process, first: int, last: int) -> None:
+        """Note that a keeper with a disk has asked about messages. It asks only one replica."""
+        state = self.backlog.streams.get(stream)
+        if state and state.extend_kept(first, last) and (seq := state.parcels.held.highest):
+            self._share_received(stream, seq, seq)
 
     def set_barriers(self, caller: NodeId, barriers: Positions, now: float) -> None:
         """Replace a job store's barriers. Without keys, there is no order to preserve."""
@@ -1221,6 +1262,7 @@ class Replica:
         backlog = self.backlog
         idle_s = dict(report.idle)
         on_disk = set(report.on_disk)
+        kept = dict(report.kept)
         peer.received.merge(report.received)
         peer.received.merge(report.done)
         peer.declined.merge(report.declined)
@@ -1228,6 +1270,8 @@ class Replica:
             state = backlog.streams[stream]
             state.is_shared = True
             state.is_on_disk |= stream in on_disk
+            if stream in kept:
+                state.extend_kept(*kept[stream])
             # Without the age, replicas that come and go would keep a stream alive forever.
             state.updated_at = max(state.updated_at, now - idle_s.get(stream, 0))
         # The sender may leave without meeting the replicas that it does not name.

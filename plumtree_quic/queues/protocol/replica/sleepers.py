@@ -62,7 +62,7 @@ class Sleepers:
         """When the first job is due, in Unix milliseconds."""
         return self._heap[0][0] if self._heap else inf
 
-    def first_due(self, now_ms: int) -> Entry | None:
+    def first_due(self, now_ms: float) -> Entry | None:
         """Return the earliest job, if its time has come."""
         return self._heap[0][2] if self.next_ms <= now_ms else None
 

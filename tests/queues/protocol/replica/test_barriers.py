@@ -150,7 +150,84 @@ def test_keeper_lifts_its_barriers_at_every_replica_that_it_has_turned_away_from
         with_barrier.add(node_id)
         group.on_answer(offer, Answer(counter=1, room=0, is_leaving=True), 0.0)
         assert group.take_lifts() == []
-    group.on_offered(target, STREAM, (1, 1), 0.0)
+    group.on_offered(target, STREAM, [(1, 1)], 0.0)
     assert not group.make_offer(target, 0.0).barriers
     assert {each for _, each, _ in group.take_lifts()} == with_barrier - {node_id}
     assert with_barrier == set(IDS)
+
+
+def delayed(seq, due_ms, stream=STREAM, key=b"key"):
+    parcel = job(seq, stream, key)
+    parcel.has_delays = True
+    parcel.entries[seq].due_ms = due_ms
+    return parcel
+
+
+def test_barrier_holds_a_delayed_job_until_the_transfer_has_reached_its_time():
+    replica = replica_at(1, wall_ms=lambda: 100)
+    replica.set_barriers(API, ((STREAM, 3),), 1.0)
+    for each in (delayed(1, due_ms=4), job(2)):
+        replica.receive(each, 1.0)
+    assert run(replica, 1.0) == [2]
+    for seq in (3, 5, 7):
+        replica.receive(job(seq), 1.0)
+    replica.set_barriers(API, ((STREAM, 6),), 1.0)
+    assert run(replica, 1.0) == [3, 1, 5]
+
+
+def test_held_delayed_job_reserves_its_key():
+    replica = replica_at(1, wall_ms=lambda: 100)
+    replica.set_barriers(API, ((STREAM, 2),), 1.0)
+    for each in (delayed(1, due_ms=4), job(5, OTHER), job(6, OTHER, key=b"other")):
+        replica.receive(each, 1.0)
+    assert run(replica, 2.0) == [6]
+    replica.receive(job(2), 2.0)
+    replica.set_barriers(API, (), 2.0)
+    assert run(replica, 2.0) == [2, 1, 5]
+
+
+def test_held_delayed_jobs_count_toward_a_clogged_backlog():
+    replica = replica_at(1, wall_ms=lambda: 100)
+    replica.set_barriers(API, ((STREAM, 5),), 1.0)
+    for each in (delayed(1, due_ms=50), delayed(2, due_ms=500), job(3), job(6)):
+        replica.receive(each, 1.0)
+    assert replica._assigner.barriers.load_behind(replica.backlog)[0] == 2
+
+
+def test_decliner_does_not_start_a_job_that_was_due_after_the_declined_one():
+    replicas = {
+        each: Replica(Members(each), 2, 10_000, 1 << 20, 100.0, is_keyed=True, wall_ms=lambda: 100)
+        for each in (A, B)
+    }
+    for each in replicas.values():
+        each.start(0.0)
+    replicas[A].receive(job(5, key=KEY_OF_B), 0.0)
+    exchange(replicas, 1.0)
+    report = Report(epoch=1, receiver_epoch=1, counter=1, view=1)
+    replicas[B].decline(A, report, Declined(5, 5, 5, STREAM))
+    exchange(replicas, 1.5)
+    for each in replicas.values():
+        each.receive(delayed(1, due_ms=9, stream=OTHER, key=KEY_OF_B), 1.5)
+    exchange(replicas, 2.0)
+    assert replicas[B].take(2.0) is None
+    assert work_off(replicas[A], 2.0) == [5]
+    exchange(replicas, 3.0)
+    assert work_off(replicas[B], 3.0) == [1]
+
+
+def test_declined_job_does_not_wait_for_a_job_that_its_decliner_holds_back():
+    replicas = {
+        each: Replica(Members(each), 2, 10_000, 1 << 20, 100.0, is_keyed=True, wall_ms=lambda: 100)
+        for each in (A, B)
+    }
+    for each in replicas.values():
+        each.start(0.0)
+    replicas[A].receive(delayed(5, due_ms=20, key=KEY_OF_B), 0.0)
+    for each in replicas.values():
+        each.receive(delayed(1, due_ms=9, stream=OTHER, key=KEY_OF_B), 0.0)
+    exchange(replicas, 1.0)
+    report = Report(epoch=1, receiver_epoch=1, counter=1, view=1)
+    replicas[B].decline(A, report, Declined(5, 5, 5, STREAM))
+    exchange(replicas, 2.0)
+    assert replicas[B].take(2.0) is None  # it cannot know that job 5 is delayed
+    assert work_off(replicas[A], 2.0) == [5]

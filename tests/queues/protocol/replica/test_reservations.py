@@ -220,7 +220,7 @@ def test_joining_replica_waits_for_keepers_unless_a_staying_one_works(is_leaving
 
 
 def test_earlier_barrier_does_not_end_all_later_waits_for_declined_messages():
-    barriers = Barriers()
+    barriers = Barriers(lambda *_: 0)
 
     def may_wait(now, *positions):
         barriers.set(API, positions, now)

@@ -1,0 +1,106 @@
+"""While all keepers are down, a loss is reported exactly if a job is lost."""
+
+import asyncio
+
+import pytest
+
+from plumtree_quic import PlumtreeConfig
+from plumtree_quic.testing import cluster
+from tests.rigs.copies import Vault
+from tests.rigs.durable import kept
+from tests.rigs.instances import stop
+from tests.rigs.private import virtual
+
+pytestmark = pytest.mark.slow
+
+CONFIG = PlumtreeConfig()
+# Longer than peers keep a stopped member's messages.
+OUTAGE_S = 400
+
+
+async def open_vault(net, **options):
+    vault = await Vault(net, **options).open_all("ab")
+    vault.bystander = vault.node("bystander")
+    await vault.bystander.start()
+    await vault.add(1)
+    await vault.confirm(1)
+    await asyncio.sleep(2)
+    return vault
+
+
+async def stop_keepers(vault):
+    for name in list(vault.keepers):
+        await stop(vault.keepers.pop(name))
+
+
+async def end_outage(vault):
+    await asyncio.sleep(OUTAGE_S)
+    for name in "ab":
+        await vault.keeper(name)
+    await asyncio.sleep(90)
+
+
+@pytest.mark.parametrize("event", ["nothing", "no worker", "deploy", "crash"])
+@virtual
+async def test_outage_that_loses_no_job_raises_no_alarm(event):
+    async with cluster(0, config=CONFIG) as net:
+        vault = await open_vault(net)
+        await stop_keepers(vault)
+        if event == "no worker":
+            await vault.stop()
+        for node in (vault.web, vault.bystander):
+            await node.broadcast(b"click", "clicks")
+        await vault.publish(3, interval_s=1)
+        if event == "deploy":
+            await stop(vault.web)
+            await vault.open("web#2", store=None)
+            old, _ = vault.replicas[0], await vault.add(1)
+            await vault.stop(old)
+        elif event == "crash":
+            net.crash(vault.web)
+        await end_outage(vault)
+        await vault.add(1)
+        await asyncio.sleep(20)
+        assert (vault.missing, vault.repeats, +vault.losses) == ([], 0, {})
+        assert all(each.stats()["tree_ids_missed"] for each in vault.keepers.values())
+        assert [kept(each).pending for each in vault.keepers.values()] == [0, 0]
+
+
+@pytest.mark.parametrize("reason", ["kept_expired", "kept_dropped"])
+@virtual
+async def test_keepers_report_the_jobs_that_a_crashed_publisher_lost_in_the_outage(reason):
+    async with cluster(0, config=CONFIG) as net:
+        vault = await open_vault(net)
+        await stop_keepers(vault)
+        if reason == "kept_expired":
+            await vault.stop()
+        vault.declined.update([1, 2, 3])
+        await vault.publish(3, interval_s=1)
+        net.crash(vault.web)
+        await end_outage(vault)
+        assert vault.missing == [1, 2, 3]
+        assert +vault.losses == {reason: 2 * 3}  # each keeper reports them
+
+
+@pytest.mark.parametrize(("worker_count", "keepers_crash"), [(1, False), (4, False), (4, True)])
+@virtual
+async def test_last_worker_reports_only_the_jobs_that_no_keeper_has(worker_count, keepers_crash):
+    async with cluster(0, config=CONFIG) as net:
+        vault = await Vault(net, call_s=30.0).open_all("ab")
+        await vault.add(worker_count)
+        await vault.confirm(60)
+        await asyncio.sleep(1)
+        if keepers_crash:
+            vault.kill("a", "b")
+        await stop_keepers(vault)
+        await vault.publish(5)
+        await stop(vault.web)
+        while vault.replicas:
+            await vault.stop(vault.replicas[0])
+        assert +vault.losses == {"group_dropped_abandoned": 5}
+        vault.call_s = 0.0
+        for name in "ab":
+            await vault.keeper(name)
+        await vault.add(1)
+        await asyncio.sleep(30)
+        assert set(vault.missing) <= set(range(60, 65))
