@@ -194,7 +194,9 @@ class Consumers:
                 return True
             is_publisher = origin is None or declared.takes(origin, self._driver.node_id)
             if is_publisher and not self._reports_own_jobs(stream, declared.name):
+                assert self._queues.job_store is not None
                 group.add_missed(stream, declared.seen.missing(stream, gaps))
+                self._queues.job_store.wake(group)
         return False
 
     def _reports_own_jobs(self, stream: StreamKey, group: str) -> bool:

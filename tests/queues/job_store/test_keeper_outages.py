@@ -13,13 +13,12 @@ from tests.rigs.private import virtual
 
 pytestmark = pytest.mark.slow
 
-CONFIG = PlumtreeConfig()
-# Longer than peers keep a stopped member's messages.
-OUTAGE_S = 400
+RETENTION_S = 20
+CONFIG = PlumtreeConfig(message_cache_ttl=RETENTION_S)
 
 
-async def open_vault(net, **options):
-    vault = await Vault(net, **options).open_all("ab")
+async def open_vault(net):
+    vault = await Vault(net).open_all("ab", retention_s=RETENTION_S)
     vault.bystander = vault.node("bystander")
     await vault.bystander.start()
     await vault.add(1)
@@ -34,10 +33,10 @@ async def stop_keepers(vault):
 
 
 async def end_outage(vault):
-    await asyncio.sleep(OUTAGE_S)
+    await asyncio.sleep(3 * RETENTION_S)
     for name in "ab":
         await vault.keeper(name)
-    await asyncio.sleep(90)
+    await asyncio.sleep(3 * RETENTION_S)
 
 
 @pytest.mark.parametrize("event", ["nothing", "no worker", "deploy", "crash"])

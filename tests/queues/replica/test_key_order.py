@@ -207,10 +207,9 @@ async def test_delayed_jobs_keep_their_place_when_all_replicas_are_replaced(endi
         rng = random.Random(1)
         for _ in range(200):
             delay_s = rng.choice([0, 0, rng.uniform(1, 15)])
-            times[shop.sent] = time.time() + delay_s
-            await (
-                delay(shop, delay_s) if delay_s else shop.publish(1, interval_s=0, padding=9_000)
-            )
+            due_at = time.time() + delay_s
+            await delay(shop, delay_s, padding=3_000)
+            times[shop.sent - 1] = max(due_at, time.time())  # a crash makes a broadcast wait
             await asyncio.sleep(0.1)
 
     async with cluster(0, config=CONFIG) as net:

@@ -11,6 +11,7 @@ from plumtree_quic.messages.job_stores import Answer, Shape
 from plumtree_quic.queues.protocol.job_store.ledger import Ledger
 from plumtree_quic.queues.protocol.job_store.offer_planner import OfferPlanner
 from plumtree_quic.queues.protocol.replica.backlog import Declined
+from plumtree_quic.queues.protocol.replica.barriers import FRESH_S
 from plumtree_quic.queues.protocol.replica.ownership import owner_of
 from plumtree_quic.queues.protocol.replica.replica import Replica
 from plumtree_quic.queues.protocol.replica.sets import SeqSets
@@ -172,7 +173,7 @@ def test_barrier_holds_a_delayed_job_until_the_transfer_has_reached_its_time():
     for seq in (3, 5, 7):
         replica.receive(job(seq), 1.0)
     replica.set_barriers(API, ((STREAM, 6),), 1.0)
-    assert run(replica, 1.0) == [3, 1, 5]
+    assert run(replica, 1.0 + FRESH_S) == [3, 1, 5]
 
 
 def test_held_delayed_job_reserves_its_key():
