@@ -115,6 +115,8 @@ class Alarms:
 
     def poll(self, stats: Mapping[str, int], now: float, *, is_last: bool) -> list[Loss]:
         """See `LossWatch.poll`."""
+        if count := self.consumers.take_needed_count():
+            self.watch.excuse("tree_ids_missed", -min(MAX_COUNT, count))
         losses = self.watch.poll(stats, now, is_last=is_last)
         if not any(map(self.watch.unreported, RECURRING_REASONS)):
             self._streams.save_reported_gaps(is_last=is_last)

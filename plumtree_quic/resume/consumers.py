@@ -8,9 +8,9 @@ The consumers are:
 
 - Subscribers and iterators, including those of clients. A closed one counts until the node stops.
 - Shared maps, queue groups and `Delegate.on_deliver`.
-- A node that a group names in `keepers=`. If it declares `publishers`, it raises no alarm for a gap
-  itself. Either the publisher accounts for its jobs, or the job store asks the replicas about the
-  gap, and reports what they have not had.
+- A node that a group names in `keepers=`. If it declares `publishers`, a gap raises no alarm at
+  first. Either the publisher accounts for its jobs, or the job store asks the replicas about the
+  gap. The alarm then follows for the messages that they have not had.
 - A store, because `since=` can read it later, unless its node serves or declares a group.
 - A durable subscription, for all topics, until `forget_reader` deletes it.
 
@@ -122,6 +122,11 @@ class Consumers:
             )
             or self._is_gap_needed_by_keeper(stream, gaps)
         )
+
+    def take_needed_count(self) -> int:
+        """Return how many messages of a keeper's gaps have turned out to be needed after all."""
+        job_store = self._queues.job_store
+        return 0 if job_store is None else job_store.directory.lost.pop("missed", 0)
 
     def need_revoked_bundle(self, bundle: Bundle) -> bool:
         """Like `need`, for a bundle of a revoked signer, which no job store can make up for."""

@@ -89,7 +89,7 @@ _NO_ROOM_TO_SLEEP = (
 )
 _SLEEPER_DROP_CAUSES = {
     "overflow": _NO_ROOM_TO_SLEEP,
-    "declined": "another replica cannot accept it, and would start no later job until it is due",
+    "declined": "an older replica cannot accept it, and would start no later job until it is due",
 }
 
 _Job = tuple[Entry, Message, Suspicion]

@@ -1,4 +1,4 @@
-"""While all keepers are down, a loss is reported exactly if a job is lost."""
+"""While all keepers are down or full, a loss is reported exactly if a job is lost."""
 
 import asyncio
 
@@ -65,13 +65,13 @@ async def test_outage_that_loses_no_job_raises_no_alarm(event):
         assert [kept(each).pending for each in vault.keepers.values()] == [0, 0]
 
 
-@pytest.mark.parametrize("reason", ["kept_expired", "kept_dropped"])
+@pytest.mark.parametrize("reason", ["tree_ids_missed", "kept_dropped"])
 @virtual
 async def test_keepers_report_the_jobs_that_a_crashed_publisher_lost_in_the_outage(reason):
     async with cluster(0, config=CONFIG) as net:
         vault = await open_vault(net)
         await stop_keepers(vault)
-        if reason == "kept_expired":
+        if reason == "tree_ids_missed":
             await vault.stop()
         vault.declined.update([1, 2, 3])
         await vault.publish(3, interval_s=1)
@@ -103,3 +103,23 @@ async def test_last_worker_reports_only_the_jobs_that_no_keeper_has(worker_count
         await vault.add(1)
         await asyncio.sleep(30)
         assert set(vault.missing) <= set(range(60, 65))
+
+
+@pytest.mark.parametrize("publisher_crashes", [False, True])
+@virtual
+async def test_full_keepers_take_the_refused_jobs_of_a_crashed_publisher_later(publisher_crashes):
+    async with cluster(0, config=CONFIG) as net:
+        vault = await Vault(net).open_all("ab", messages_max=40)
+        await vault.add(1)
+        await vault.stop()
+        while not await vault.refusal():
+            pass
+        await vault.publish(10)
+        await asyncio.sleep(1)
+        if publisher_crashes:
+            net.crash(vault.web)
+        await asyncio.sleep(2 * RETENTION_S)
+        await vault.add(1)
+        await asyncio.sleep(10)
+        assert (vault.missing, vault.repeats, +vault.losses) == ([], 0, {})
+        assert vault.counts("pending") == [0, 0]

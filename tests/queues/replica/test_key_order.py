@@ -208,7 +208,7 @@ async def test_delayed_jobs_keep_their_place_when_all_replicas_are_replaced(endi
         for _ in range(200):
             delay_s = rng.choice([0, 0, rng.uniform(1, 15)])
             due_at = time.time() + delay_s
-            await delay(shop, delay_s, padding=3_000)
+            await delay(shop, delay_s, padding=30_000)
             times[shop.sent - 1] = max(due_at, time.time())  # a crash makes a broadcast wait
             await asyncio.sleep(0.1)
 

@@ -208,13 +208,17 @@ async def test_sleeping_job_that_a_new_worker_rejects_holds_up_nothing(options):
     async with cluster(1) as net:
         calls = Calls(net[0])
         old = await start(net, "w#1", work=calls, **options)
-        rejected = await calls.send([3600])
+        rejected = await calls.send([3600, 90])
         await asyncio.sleep(1.0)
-        await start(net, "w#2", work=calls, rejected=rejected, **options)
-        sent = await calls.send([0] * 10)
-        await asyncio.sleep(5.0)
-        assert sorted(calls.lateness) == sent
-        assert kept(net[0]).failed == len(options)
+        new = await start(net, "w#2", work=calls, rejected=rejected, **options)
+        await calls.send([0] * 10)
+        await asyncio.sleep(80.0)
+        assert not new.node.health().reasons
+        await calls.send([0, 0, 20, 20])
+        await asyncio.sleep(25.0)
+        del calls.due[rejected[0]]
+        assert calls.ran_once(within_s=2.5)
+        assert kept(net[0]).failed == 0
         began = time.monotonic()
         await old.stop()
         assert time.monotonic() < began + 3

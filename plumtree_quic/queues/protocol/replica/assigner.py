@@ -135,8 +135,10 @@ class Assigner:
         """Make a declined message wait for the earlier ones of its key, which the decliner runs."""
         earlier = self._last_remote_by_key.get(entry.key)
         peer = self._peers.get(earlier.owner) if earlier and earlier.owner else None
-        # The decliner cannot read a due time, so it starts nothing later than `entry.sent_at`.
-        if earlier and peer and peer.has_declined(entry) and earlier.time_ms <= entry.sent_at:
+        if not (earlier and peer and peer.has_declined(entry)):
+            return
+        # The decliner starts nothing later than this.
+        if earlier.time_ms <= (entry.time_ms if peer.takes_due_times else entry.sent_at):
             self._schedule.predecessors[entry] = earlier
 
     def trim(self, backlog: Backlog) -> None:

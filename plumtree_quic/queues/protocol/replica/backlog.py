@@ -19,6 +19,7 @@ from plumtree_quic.messages.groups import (
     ForwardedBundle,
     Mark,
     Process,
+    Retry,
     SeqRanges,
     Suspicion,
 )
@@ -140,14 +141,16 @@ class Parcel:
 class Declined(NamedTuple):
     """Messages that another replica has forwarded, and that this one cannot handle.
 
-    Each of them is on one of `topics`.
+    Each of them is on one of `topics`. `time_ms` is when they were published, plus `delay_ms` once
+    a holder has said when a job is due.
     """
 
-    sent_at: int
+    time_ms: int
     first: int
     last: int
     stream: Process
     topics: tuple[str, ...] = ()
+    delay_ms: int = 0
 
 
 class Results(NamedTuple):
@@ -355,7 +358,30 @@ class Backlog:
         state = self.streams[declined.stream]
         state.received.add(declined.first, declined.last)
         state.declined.add(declined.first, declined.last)
-        state.declined_count += 1
+        self._push_declined(declined)
+
+    def delay_declined(self, rows: Iterable[Retry]) -> None:
+        """Move declined jobs to their due times, so that they hold up nothing that is earlier."""
+        times = {(row.stream, row.seq): row.due_ms for row in rows}
+        delayed: SeqSets[Process] = SeqSets()
+        delayed.merge((stream, [(seq, seq)]) for stream, seq in times)
+        self.restore_declined()
+        items = self.declined
+        self.declined = []
+        for item in items:
+            stream = item.stream
+            span = [(item.first, item.last)]
+            self.streams[stream].declined_count -= 1
+            for first, last in delayed.missing(stream, span):
+                self._push_declined(item._replace(first=first, last=last))
+            for first, last in delayed.inside(stream, span):
+                for seq in range(first, last + 1):
+                    due_ms = times[stream, seq]
+                    delay_ms = item.delay_ms + due_ms - item.time_ms
+                    self._push_declined(Declined(due_ms, seq, seq, stream, item.topics, delay_ms))
+
+    def _push_declined(self, declined: Declined) -> None:
+        self.streams[declined.stream].declined_count += 1
         heapq.heappush(self.declined, declined)
 
     def pop_declined(self) -> None:

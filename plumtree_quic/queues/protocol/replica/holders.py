@@ -37,11 +37,11 @@ def settle_declined(
     """
     lost_count = 0
     while backlog.declined:
-        sent_at, first, last, stream, topics = backlog.declined[0]
+        time_ms, first, last, stream, topics, delay_ms = backlog.declined[0]
         pending = backlog.streams[stream].declined.within(first, last)
         holders = [peer for peer in peers if peer.latest and peer.holds_any(stream, pending)]
         if not holders:
-            if pending and not is_kept(stream, (pending[0][0], sent_at)):
+            if pending and not is_kept(stream, (pending[0][0], time_ms - delay_ms)):
                 lost_count += size_of(pending)
             elif pending:
                 backlog.left_to_job_stores.append(backlog.declined[0])
@@ -51,6 +51,15 @@ def settle_declined(
         else:
             return lost_count, holders
     return lost_count, []
+
+
+def delayed_and_declined(backlog: Backlog, peer: PeerReplica) -> Iterator[Entry]:
+    """Yield the delayed jobs that can hold up a peer's later ones, because it has declined them."""
+    for stream, seqs in peer.declined.items():
+        for span in seqs.ranges():
+            for entry in backlog.between(stream, *span):
+                if entry.is_delayed and peer.may_read_any([entry.topic]):
+                    yield entry
 
 
 def requeue_declined(backlog: Backlog, holder: PeerReplica) -> None:

@@ -12,7 +12,7 @@ while a joining replica learns of failed jobs, or the survivors of a crash excha
 """
 
 from collections.abc import Iterable
-from itertools import islice
+from itertools import filterfalse, islice
 from math import ceil, inf
 from typing import Any
 
@@ -96,6 +96,7 @@ class PeerReplica:
     unsent_received: SeqSets[Process] = attrs.field(factory=SeqSets)
     unsent_done: SeqSets[Process] = attrs.field(factory=SeqSets)
     unsent_retries: dict[tuple[Process, int], Retry] = attrs.field(factory=dict)
+    told_due_times: dict[Entry, None] = attrs.field(factory=dict)
     _unsent_taken_over: SeqSets[Process] = attrs.field(factory=SeqSets)
     _unsent_marks: SeqSets[Mark] = attrs.field(factory=SeqSets)
     forwarder: Forwarder = attrs.field(init=False)
@@ -132,6 +133,20 @@ class PeerReplica:
     def takes_retries(self) -> bool:
         """See `Report`."""
         return self.latest is not None and self.latest.takes_retries
+
+    @property
+    def takes_due_times(self) -> bool:
+        """See `Report`."""
+        return self.latest is not None and self.latest.takes_due_times
+
+    def tell_due_times(self, entries: Iterable[Entry]) -> None:
+        """Queue the due times of the jobs that it has declined, once for each of its views."""
+        told = self.told_due_times
+        self.told_due_times = dict.fromkeys(entries)
+        for entry in filterfalse(told.__contains__, self.told_due_times):
+            row = Retry(entry.stream, entry.seq, 0, entry.due_ms)
+            self.unsent_retries[entry.stream, entry.seq] = row
+            self.is_urgent = True
 
     @property
     def has_handed_over(self) -> bool:

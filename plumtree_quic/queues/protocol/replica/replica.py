@@ -13,9 +13,10 @@ Replicas send each other reports, and follow these rules:
    horizon.py and spares.py.
 3. Forward a message to each replica that lacks it. If you cannot decrypt or accept a forwarded
    message, decline it for good. You do not know its key, so start no later message until it is
-   done. If no replica or job store holds it any longer, report it as lost. If you take a declined
-   message, first wait for the earlier ones of its key. If a barrier holds it back for long, the
-   others promise not to start declined messages in their current views, and the decliner goes on.
+   done. Its holders tell you if it is delayed, and until when. If no replica or job store holds it
+   any longer, report it as lost. If you take a declined message, first wait for the earlier ones of
+   its key. If a barrier holds it back for long, the others promise not to start declined messages
+   in their current views, and the decliner goes on.
 4. To leave, announce it, finish the running calls, and give back those that fail. Stay until a
    remaining replica holds each message, and report the others as lost. If all replicas that can
    handle a message are leaving, they keep working, and the last to stop reports. See handover.py.
@@ -136,6 +137,7 @@ from plumtree_quic.queues.protocol.replica.forwarder import FORWARD_DELAY_S, MAX
 from plumtree_quic.queues.protocol.replica.handover import Handover
 from plumtree_quic.queues.protocol.replica.holders import (
     count_lost_hidden,
+    delayed_and_declined,
     queue_hidden,
     requeue_declined,
     settle_declined,
@@ -930,13 +932,15 @@ class Replica:
         is_replica = stream == self.process or stream in self.peers
         return self._outlives_publisher(stream) if is_replica else self._is_kept(stream)
 
-    def _drop_awaited_sleepers(self, now: float) -> None:
-        """Give up the sleeping messages that would hold up a decliner's later ones (rule 3)."""
-        for peer in [
-            each for each in self.active_peers() if each.latest and each.latest.is_waiting
-        ]:
-            declined = filter(peer.has_declined, self.backlog.asleep.entries)
-            for entry in [each for each in declined if peer.may_read_any([each.topic])]:
+    def _release_decliners(self, now: float) -> None:
+        """Keep the delayed jobs that a peer has declined from holding up its earlier ones."""
+        for peer in self.active_peers():
+            is_waiting = peer.latest is not None and peer.latest.is_waiting
+            entries = delayed_and_declined(self.backlog, peer) if is_waiting else ()
+            if peer.takes_due_times:
+                peer.tell_due_times(entries)
+                continue
+            for entry in [each for each in entries if each.is_asleep]:
                 self._drop(entry, "declined", now)
 
     def on_failed(self, entry: Entry, now: float) -> None:
@@ -1202,7 +1206,9 @@ class Replica:
         if self._key_check.disagrees(report, self.backlog):
             peer.disagreed_at = now
         self._merge_sets(sender, peer, report, now)
-        if report.retries and not self._is_keyed:
+        if report.retries and self._is_keyed:
+            self.backlog.delay_declined(report.retries)
+        elif report.retries:
             for row in report.retries:
                 self._retries.on_row(self.backlog, sender, row, now, self._wall_ms())
             self._update_wake_at(now)
@@ -1244,6 +1250,7 @@ class Replica:
             if is_new or report.wants_sets:
                 peer.queue_sets(self.backlog)
             requeue_declined(self.backlog, peer)
+            peer.told_due_times.clear()
             peer.is_urgent = True
             peer.flush_delayed()
             peer.queue_parcels(self.backlog, now, now)
@@ -1414,6 +1421,7 @@ class Replica:
             is_recovering=not self.is_working,
             is_withholding=self._schedule.is_withheld is not None,
             is_waiting=bool(self.backlog.declined),
+            takes_due_times=self._is_keyed,
             defers_readiness=peer.horizon.defers_readiness,
             stop_rank=self._handover.stop_rank,
             stranded=peer.own_stranded,
@@ -1458,8 +1466,8 @@ class Replica:
             self._retries.trim(self.backlog)
         if self._schedule.reserved and self._schedule.expire_reserved(now):
             self._report_now()
-        if self._is_keyed and self.backlog.asleep.entries:
-            self._drop_awaited_sleepers(now)
+        if self._is_keyed:
+            self._release_decliners(now)
         # These cannot start, and would keep their slots from the retries that the pause waits for.
         if self._schedule.claims and self._is_paused():
             self._assigner.restart()
@@ -1477,7 +1485,9 @@ class Replica:
             self._progress_at = now
         elif now - self._progress_at > DEADLOCK_S:
             self._schedule.predecessors.clear()
-        self.blocked_since = min(self.blocked_since, now) if self._check_declined(now) else inf
+        awaited = self._check_declined(now)
+        is_blocked = awaited and not (awaited.delay_ms and awaited.time_ms > self._wall_ms())
+        self.blocked_since = min(self.blocked_since, now) if is_blocked else inf
         trim_hidden(self.backlog, list(self.peers.values()), self._max_messages)
         self.spares.sweep(self.backlog, self.alive())
         self.backlog.trim_ownerless()

@@ -136,7 +136,7 @@ class Schedule:
         *,
         is_complete: bool,
     ) -> Entry | None:
-        """Start a message whose time is not after the publication of `declined`.
+        """Start a message whose time is not after that of `declined`.
 
         Every replica has received the reports up to `delivered_counter`. `is_complete` is false
         while the backlog is being assigned.
@@ -273,7 +273,7 @@ class Schedule:
         return None
 
     def _is_blocked(self, entry: Entry, declined: Declined | None) -> bool:
-        if declined and (entry.time_ms, entry.seq) > (declined.sent_at, declined.first):
+        if declined and (entry.time_ms, entry.seq) > (declined.time_ms, declined.first):
             return True
         if (predecessor := self.predecessors.get(entry)) is not None:
             if not predecessor.is_done:

@@ -13,6 +13,7 @@ from plumtree_quic.queues.protocol.job_store.offer_planner import OfferPlanner
 from plumtree_quic.queues.protocol.replica.backlog import Declined
 from plumtree_quic.queues.protocol.replica.barriers import FRESH_S
 from plumtree_quic.queues.protocol.replica.ownership import owner_of
+from plumtree_quic.queues.protocol.replica.peer import PeerReplica
 from plumtree_quic.queues.protocol.replica.replica import Replica
 from plumtree_quic.queues.protocol.replica.sets import SeqSets
 from tests.queues.protocol.replica.test_replica import (
@@ -195,40 +196,38 @@ def test_held_delayed_jobs_count_toward_a_clogged_backlog():
     assert replica._assigner.barriers.load_behind(replica.backlog)[0] == 2
 
 
-def test_decliner_does_not_start_a_job_that_was_due_after_the_declined_one():
+def decliner_with_a_delayed_job(due_ms, declined):
+    """B owns the delayed job 1, and has declined job 5. They have the same key."""
     replicas = {
         each: Replica(Members(each), 2, 10_000, 1 << 20, 100.0, is_keyed=True, wall_ms=lambda: 100)
         for each in (A, B)
     }
     for each in replicas.values():
         each.start(0.0)
-    replicas[A].receive(job(5, key=KEY_OF_B), 0.0)
+        each.receive(delayed(1, due_ms, stream=OTHER, key=KEY_OF_B), 0.0)
+    replicas[A].receive(declined, 0.0)
     exchange(replicas, 1.0)
     report = Report(epoch=1, receiver_epoch=1, counter=1, view=1)
     replicas[B].decline(A, report, Declined(5, 5, 5, STREAM))
-    exchange(replicas, 1.5)
-    for each in replicas.values():
-        each.receive(delayed(1, due_ms=9, stream=OTHER, key=KEY_OF_B), 1.5)
-    exchange(replicas, 2.0)
-    assert replicas[B].take(2.0) is None
-    assert work_off(replicas[A], 2.0) == [5]
-    exchange(replicas, 3.0)
-    assert work_off(replicas[B], 3.0) == [1]
+    for now in (2.0, 3.0, 4.0):
+        exchange(replicas, now)
+    return replicas
 
 
-def test_declined_job_does_not_wait_for_a_job_that_its_decliner_holds_back():
-    replicas = {
-        each: Replica(Members(each), 2, 10_000, 1 << 20, 100.0, is_keyed=True, wall_ms=lambda: 100)
-        for each in (A, B)
-    }
-    for each in replicas.values():
-        each.start(0.0)
-    replicas[A].receive(delayed(5, due_ms=20, key=KEY_OF_B), 0.0)
-    for each in replicas.values():
-        each.receive(delayed(1, due_ms=9, stream=OTHER, key=KEY_OF_B), 0.0)
-    exchange(replicas, 1.0)
-    report = Report(epoch=1, receiver_epoch=1, counter=1, view=1)
-    replicas[B].decline(A, report, Declined(5, 5, 5, STREAM))
-    exchange(replicas, 2.0)
-    assert replicas[B].take(2.0) is None  # it cannot know that job 5 is delayed
-    assert work_off(replicas[A], 2.0) == [5]
+@pytest.mark.parametrize(
+    ("due_ms", "declined_due_ms", "first"), [(9, 0, A), (4, 0, B), (9, 20, B), (30, 20, A)]
+)
+def test_declined_job_and_a_delayed_one_run_in_order_of_their_times(due_ms, declined_due_ms, first):
+    replicas = decliner_with_a_delayed_job(due_ms, delayed(5, declined_due_ms, key=KEY_OF_B))
+    second = A if first == B else B
+    assert replicas[second].take(4.0) is None
+    assert len(work_off(replicas[first], 4.0)) == 1
+    exchange(replicas, 5.0)
+    assert len(work_off(replicas[second], 5.0)) == 1
+
+
+def test_sleeping_job_is_given_up_if_its_decliner_cannot_be_told_the_time(monkeypatch):
+    monkeypatch.setattr(PeerReplica, "takes_due_times", False)
+    replicas = decliner_with_a_delayed_job(9, delayed(5, due_ms=500, key=KEY_OF_B))
+    assert replicas[A].counts["declined"] == 1
+    assert work_off(replicas[B], 4.0) == [1]
