@@ -166,6 +166,9 @@ class Piggyback:
                 return
         else:
             self._entries.pop((target, signer), None)
+            # Sent late, the suspect's own update would revive it on a node that joins meanwhile.
+            if (target, target) in self._entries:
+                self._drop(target, target)
         self._entries[target, signer] = _PiggybackEntry(update)
         self._signers.setdefault(target, {})[signer] = None
         while len(self._entries) > MAX_PIGGYBACK_ENTRIES:

@@ -209,6 +209,13 @@ def test_refutation_removes_piggybacked_suspicions():
     assert [f.state for f in queue.select(10, UNRELATED)] == [ALIVE]
 
 
+def test_suspicion_removes_the_piggybacked_update_of_its_target():
+    queue = Piggyback()
+    queue.add(state_update("a", ALIVE, incarnation=1))
+    queue.add(state_update("a", SUSPECT, signer="b", incarnation=1))
+    assert [f.state for f in queue.select(10, UNRELATED)] == [SUSPECT]
+
+
 def test_join_is_not_piggybacked_but_removes_suspicions_of_the_previous_epoch():
     queue = Piggyback()
     queue.add(state_update("a", SUSPECT, signer="b"))
