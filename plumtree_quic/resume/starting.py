@@ -111,6 +111,7 @@ class Resumption(Feature):
     seen_by_delegate: Ranges = attrs.field(factory=dict, init=False)
     # Each backlog's messages that would have to be reported if they were lost.
     _unreported: dict[Backlog, int] = attrs.field(factory=dict, init=False)
+    _unavailable: dict[StreamKey, Intervals] = attrs.field(factory=dict, init=False)
     _claim_deadline: float = attrs.field(default=inf, init=False)
     _expects_absence_until: float = attrs.field(default=-inf, init=False)
     # Whether a subscription without `on_gap` has been opened, by whether it was registered.
@@ -332,7 +333,12 @@ class Resumption(Feature):
         for backlog in self._unreported:
             lost = _overlap(to_ranges(backlog.unread).get(stream), ranges)
             self._abandon(backlog, Intervals.of(lost).size, "no peer has them anymore")
-        missed = _overlap(self.outage.get(stream), ranges)
+        # A better absence makes the node look for the same messages again.
+        counted = self._unavailable.setdefault(stream, Intervals())
+        owed = _overlap(self.outage.get(stream), ranges)
+        missed = [part for span in owed for part in counted.missing(*span)]
+        for span in missed:
+            counted.add(*span)
         seen = self.seen_by_delegate.get(stream) or Intervals()
         if repeated := _overlap(seen, missed):
             self.on_lost(stream, repeated)

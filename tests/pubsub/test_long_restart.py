@@ -3,12 +3,14 @@
 import asyncio
 from collections import Counter
 
+import attrs
 import pytest
 
 from plumtree_quic import Delegate, MemoryStore, PlumtreeConfig
 from plumtree_quic.messages.broadcast import Digest
 from plumtree_quic.resume.alarms import RECOUNT_WINDOW_S
 from plumtree_quic.testing import cluster
+from tests.rigs import inside
 from tests.rigs.instances import Disk
 from tests.rigs.marks import matrix
 from tests.rigs.private import filter_frames, virtual
@@ -79,6 +81,24 @@ async def test_gets_what_the_caches_hold_and_reports_the_rest(crashes, options):
         assert audit.alarms["tree_ids_missed"] == lost
         await asyncio.sleep(400)
         assert audit.alarms["tree_ids_missed"] == audit.node.stats()["tree_ids_missed"] == lost
+
+
+@pytest.mark.slow
+@virtual
+async def test_exact_absence_after_an_estimate_counts_no_message_again():
+    async with cluster(2, config=CONFIG) as net:
+        audit = Service(net)
+        await audit.start()
+        await audit.stop(crashes=True)
+        await publish(net[0])
+        await audit.start(wait_s=10)
+        assert audit.alarms["tree_ids_missed"] == 2
+        refetcher = inside.driver(audit.node).core.broadcasts.baseline.refetcher
+        exact = attrs.evolve(refetcher._absence, is_exact=True)
+        refetcher.on_absence(net[1].id, exact, asyncio.get_running_loop().time(), [])
+        assert refetcher._absence is exact
+        await asyncio.sleep(30)
+        assert audit.alarms["tree_ids_missed"] == 2
 
 
 @pytest.mark.slow

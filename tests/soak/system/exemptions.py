@@ -831,11 +831,15 @@ def relayed_by_a_node_catching_up(history, first, second):
 
 @excuses("overtaken")
 def not_arrived_yet(history, done, overtaker):
-    """Without consensus, no replica can wait for another publisher's job that it cannot see."""
-    if history.is_in_fifo_order(done.sent, overtaker.sent):
+    """Without consensus, no replica can wait for a job that it cannot see.
+
+    With FIFO order, only another publisher's job can pass it, or an older one that comes due.
+    """
+    sent, later = done.sent, overtaker.sent
+    is_same_publisher = sent.publisher.name == later.publisher.name
+    if "fifo" in history.plan and is_same_publisher and sent.position < later.position:
         return
     replicas = history.processes_of(GROUP)
-    sent, later = done.sent, overtaker.sent
     awaited = [sent]
     if "fifo" in history.plan:
         awaited += _predecessors(history, sent)
@@ -873,7 +877,7 @@ def _predecessors(history, sent):
 @excuses("overtaken")
 def fifo_looked_for_earlier_process(history, done, overtaker):
     """After a start, FIFO holds back a publisher for up to 5 s if a neighbor is unresponsive."""
-    if "fifo" not in history.plan or history.is_in_fifo_order(done.sent, overtaker.sent):
+    if "fifo" not in history.plan or done.sent.publisher.name == overtaker.sent.publisher.name:
         return
     faults = events.partitions_of(history, history.processes)
     for crash in events.crashes_of(history.processes):
