@@ -276,11 +276,15 @@ class JobIndexer:
     def _before_store(self, bundle: Bundle, origin: NodeId) -> None:
         """Write a new bundle to the outbox first, so that it is there once it counts as stored."""
         if origin == self._driver.node_id:
-            self.unbundled_count = 0
-            self._last_bundled = (bundle.epoch, bundle.last)
+            self._on_bundled(bundle)
         elif self.intake is not None:
             self.intake.before_store(bundle, origin)
         self._put_if_on_topic(bundle, origin)
+
+    def _on_bundled(self, bundle: Bundle) -> None:
+        if (bundle.epoch, bundle.last) > self._last_bundled:
+            self.unbundled_count = 0
+            self._last_bundled = (bundle.epoch, bundle.last)
 
     def _put_if_on_topic(self, bundle: Bundle, origin: NodeId) -> None:
         assert self.outbox is not None
@@ -327,6 +331,8 @@ class JobIndexer:
             if stream in self.own:
                 self._on_own_bundle(stream, stored)
             return
+        if stored.origin == self._driver.node_id:
+            self._on_bundled(bundle)  # without a store, `_before_store` is not called
         outbox = self.outbox
         intake = self.intake
         if intake is not None:
