@@ -78,6 +78,7 @@ class ApplicationRecorder:
                     "name": each.name,
                     "confirmed": each.confirmed,
                     "unconfirmed": each.unconfirmed,
+                    "not_sent": each.not_sent,
                     "is_failing": each.is_failing,
                     **self._call_row(("kept_by", each.name), each.calls, now),
                 }
@@ -90,7 +91,10 @@ class ApplicationRecorder:
                 attrs.asdict(group) | {"subscriber": groups.get(group.name)}
                 for group in status.groups()
             ],
-            "kept_groups": [attrs.asdict(group) for group in status.kept_groups()],
+            "kept_groups": [
+                attrs.asdict(group) | {"keepers_text": group.describe_keepers()}
+                for group in status.kept_groups()
+            ],
             "maps": [attrs.asdict(each) for each in status.maps()],
         }
 

@@ -23,7 +23,7 @@ def requests(node: Node) -> LabeledCalls:
 
 
 def confirmations(node: Node) -> LabeledCalls:
-    """Return the `kept_by` calls of the node and its clients, by (group,)."""
+    """Return the `enqueue` and `kept_by` calls of the node and its clients, by (group,)."""
     return {(each.name,): each.calls for each in ApplicationStatus(node).confirmations()}
 
 

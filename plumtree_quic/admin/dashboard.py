@@ -25,7 +25,7 @@ from plumtree_quic.admin.reports import notices
 from plumtree_quic.api.delegate import ClusterEvent
 from plumtree_quic.api.members import Branch, Member, Peer
 from plumtree_quic.errors import PlumtreeError, escape
-from plumtree_quic.ids import NodeId
+from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages.signed import MemberState
 from plumtree_quic.node import Node
 from plumtree_quic.node.application import ApplicationStatus
@@ -36,7 +36,7 @@ from plumtree_quic.runtime.supervisor import SupervisedTask
 from plumtree_quic.security.audit import KINDS
 
 MAX_MEMBERS = 100
-# The top of the page names up to this many failed members, suspect members and silent seeds.
+# The top of the page names up to this many failed, suspect and silent members, and seeds.
 MAX_NAMED = 10
 MAX_BRANCHES = 50
 MAX_ZONES = 20
@@ -56,8 +56,10 @@ _RATE_COUNTERS = {
 }
 # tree_refused, another of the LOSSES, counts the same bundles.
 _POLICY_LOSSES = ("bundles_not_allowed", "bundles_plaintext")
+_EPOCH_EVENTS = ("on_member_joined", "on_member_updated", "on_member_left", "on_member_failed")
 _MEMBER_EVENT_TEXT = {
     "on_member_joined": "joined",
+    "on_member_updated": "restarted",  # other updates are not shown
     "on_member_left": "left",
     "on_member_failed": "failed: it stopped responding and did not refute the suspicion",
     "on_member_suspected": "was suspected: it did not respond",
@@ -82,6 +84,7 @@ class HistoryRecorder:
         self._node = node
         self._samples: deque[_Sample] = deque(maxlen=MAX_SAMPLES)
         self._events: deque[dict[str, Any]] = deque(maxlen=MAX_EVENTS)
+        self._epochs: dict[NodeId, int] = {}  # of the live members
         self._tasks: list[SupervisedTask] = []
         self.application = ApplicationRecorder(node, time.monotonic())
 
@@ -112,9 +115,24 @@ class HistoryRecorder:
 
     async def _record_events(self) -> None:
         with contextlib.suppress(PlumtreeError):  # the node has stopped
+            members = runtime_of(self._node).running().driver.members
+            self._epochs = {each.node_id: each.epoch for each in members if each.is_live}
             async for event in self._node.events():
-                if (entry := _format_event(event)) is not None:
+                has_new_epoch = self._update_epoch(event)
+                is_routine = event.kind == "on_member_updated" and not has_new_epoch
+                if not is_routine and (entry := _format_event(event)) is not None:
                     self._events.appendleft(entry)
+
+    def _update_epoch(self, event: ClusterEvent) -> bool:
+        """Return whether the event's member has restarted without having left or failed."""
+        if event.node_id is None or event.kind not in _EPOCH_EVENTS:
+            return False
+        previous = self._epochs.pop(event.node_id, None)
+        member = runtime_of(self._node).running().driver.members.get(member_key(event.node_id))
+        if member is None or not member.is_live:
+            return False
+        self._epochs[event.node_id] = member.epoch
+        return previous not in (None, member.epoch)
 
     def events(self) -> list[dict[str, Any]]:
         """Return the events, newest first."""
@@ -186,7 +204,8 @@ def view(node: Node, recorder: HistoryRecorder) -> dict[str, Any]:
     # A replaced member needs no attention, and would otherwise be shown as failed for an hour.
     members = [member for member in members if member.node_id not in replaced]
     shown_members = _members_to_show(members, links, local_member)
-    silent_seeds = runtime_of(node).running().joiner.silent_seeds()
+    joiner = runtime_of(node).running().joiner
+    silent_seeds, seed_error = ([], "") if joiner.has_found_cluster() else joiner.silent_seeds()
     expires_at = stats["certificate_not_after"]
     lifetime_s = expires_at - stats["certificate_not_before"]
     latencies = recorder.latencies()
@@ -220,9 +239,11 @@ def view(node: Node, recorder: HistoryRecorder) -> dict[str, Any]:
         "members_alive": len(_ids_in_state(members, MemberState.ALIVE)),
         "members_suspect": _abbreviate(_ids_in_state(members, MemberState.SUSPECT)),
         "members_failed": _abbreviate(_ids_in_state(members, MemberState.DEAD)),
+        "members_silent": _abbreviate(joiner.silent_members()),
         "members_left": len(_ids_in_state(members, MemberState.LEFT)),
         "members_known": len(members),
         "silent_seeds": _abbreviate(silent_seeds),
+        "seed_error": seed_error,
         "zones": _count_by_zone(members),
         "trees": [_format_branch(branch) for branch in branches[:MAX_BRANCHES]],
         "every_s": SAMPLE_INTERVAL_S,  # the interval between the values in "rates"

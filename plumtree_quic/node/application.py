@@ -70,7 +70,7 @@ class ApplicationStatus:
         return [] if job_store is None else job_store.health.retired_names()
 
     def confirmations(self) -> list[ConfirmationStats]:
-        """Return the `kept_by` calls of the node and its clients, by group. Thread-safe."""
+        """Return the `enqueue` and `kept_by` calls, also those of clients. Thread-safe."""
         monitor = self._runtime.running().queues.confirmation_monitor
         return [] if monitor is None else monitor.stats(time.monotonic())
 

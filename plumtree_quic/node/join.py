@@ -18,6 +18,7 @@ import attrs
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.driver.seeds import JoinProgress, Seeds
 from plumtree_quic.errors import IdentityConflict, JoinError, NodeClosed, PlumtreeError
+from plumtree_quic.ids import NodeId
 from plumtree_quic.node.status import NodeStatus
 from plumtree_quic.pubsub.broadcaster import Broadcaster
 from plumtree_quic.pubsub.join_buffer import JoinBuffer
@@ -26,6 +27,7 @@ from plumtree_quic.runtime.feature import Feature, Startup, Tick
 from plumtree_quic.runtime.state import MEMBER_LIST_TIMEOUT_S, NodeState
 from plumtree_quic.runtime.state_dir import KnownPeer, StateDir
 from plumtree_quic.runtime.supervisor import SupervisedTask
+lazy from plumtree_quic.observe.silent_members import SilentMembers
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -76,6 +78,8 @@ class Joiner(Feature):
     _unblocked_s: float = 0.0
     _was_blocked: bool = False
     _has_logged_seeds: bool = False
+    # Quoted, because attrs evaluates annotations, which would load the lazy import.
+    _silent: "SilentMembers | None" = None
 
     async def join(self, seeds: Collection[str], timeout_s: float | None) -> int:
         """See `Node.join`."""
@@ -142,14 +146,37 @@ class Joiner(Feature):
         self._state.driver()  # raises if the node is not running
         return self._seed_dialer.progress(seeds)
 
-    def silent_seeds(self) -> list[str]:
-        """Return the other seeds, each with its last error, if none has ever responded."""
-        progress = self.progress(self._seed_dialer.dialed())
+    def silent_seeds(self) -> tuple[list[str], str]:
+        """Return the other seeds that have never responded, and one of their errors or ""."""
+        unresponsive = self.progress(self._seed_dialer.dialed()).unresponsive
         # A seed that has dialed this node first is a member, and is then not dialed.
+        known = {at for each in self._state.driver().members for at in each.record.addresses}
+        seeds = [seed for seed in unresponsive if seed not in known]
+        errors = (_with_reason(seed, error) for seed in seeds if (error := unresponsive[seed]))
+        return seeds, next(errors, "")
+
+    def has_found_cluster(self) -> bool:
+        """Return whether a seed or a former peer has responded, or there is no other seed."""
         knows_a_seed = bool(self._status.seed_ids() - {self._state.node_id})
-        if progress.has_response or knows_a_seed:
+        return knows_a_seed or self.progress(self._seed_dialer.dialed()).has_response
+
+    def silent_members(self) -> list[NodeId]:
+        """Return the members from before the node's restart that it has not heard of since."""
+        if not self._silent:
             return []
-        return [_with_reason(seed, error) for seed, error in progress.unresponsive.items()]
+        self._update_silent()
+        live = {each.node_id for each in self._state.driver().members if each.is_live}
+        return self._silent.members(live - {self._state.node_id})
+
+    def _update_silent(self) -> None:
+        assert self._silent is not None
+        known = (each.node_id for each in self._state.driver().members)
+        self._silent.update(known, time.monotonic())
+
+    def _dial_known(self, peers: Sequence[KnownPeer]) -> None:
+        self._seed_dialer.dial_remembered(peers)
+        if others := {each.node_id for each in peers} - {self._state.node_id}:
+            self._silent = SilentMembers.of(others, time.monotonic())
 
     def _dial(self, seeds: Collection[str]) -> list[str]:
         self._state.driver()  # raises if the node is not running
@@ -169,7 +196,7 @@ class Joiner(Feature):
         """Dial the known peers, keep their file up to date, and start the automatic join."""
         state = self._state
         if (state_dir := state.slot.state_dir) is not None:
-            self._seed_dialer.dial_remembered(self._known_peers)
+            self._dial_known(self._known_peers)
             state.peers_writer = SupervisedTask("known peers", partial(self._save_state, state_dir))
         if self.is_automatic and self._dial(self._seeds):
             self._status.has_join_started = True
@@ -182,7 +209,7 @@ class Joiner(Feature):
             members=self._status.members,
             local_id=self._state.node_id,
             closed=self._state.links_closed,
-            dial=self._seed_dialer.dial_remembered,
+            dial=self._dial_known,
         )
         await self._resume_file.save_stop()
 
@@ -231,9 +258,11 @@ class Joiner(Feature):
             waited_s += await self._poll()
 
     def due_ticks(self) -> Iterator[Tick]:
-        """Log unresponsive seeds after UNRESPONSIVE_SEEDS_WARNING_S."""
+        """Log unresponsive seeds after UNRESPONSIVE_SEEDS_WARNING_S, and track silent members."""
         if not self._has_logged_seeds:
             yield self._check_seeds
+        if self._silent:
+            yield self._update_silent
 
     def _check_seeds(self) -> None:
         self._count_time()

@@ -1,9 +1,10 @@
-"""Counts the `kept_by` calls of a node and its clients, and tells when they keep failing.
+"""Counts the `enqueue` and `kept_by` calls of a node and its clients, and reports lasting failures.
 
-A call is unconfirmed if it raises NotCovered, is canceled, or has waited for OVERDUE_S. Times are
-monotonic seconds.
+A call is unconfirmed if it raises NotCovered, is canceled, or has waited for OVERDUE_S. It also
+fails if it raises NotSent. Times are monotonic seconds.
 """
 
+import logging
 from math import inf
 
 import attrs
@@ -12,14 +13,18 @@ from plumtree_quic.observe.application import ConfirmationStats
 from plumtree_quic.observe.callback_health import HealthIssue
 from plumtree_quic.observe.calls import OTHER, CallStats
 
+logger = logging.getLogger("plumtree_quic")
+
 # The default timeout. A call without a timeout would otherwise never be reported.
 OVERDUE_S = 10.0
-# Unconfirmed calls must begin this far apart, so that a burst or a restart raises no alarm.
+# Failed calls must begin this far apart, so that a burst or a restart raises no alarm.
 FAILING_S = 30.0
 # Without further calls, nothing shows whether the keepers have recovered.
 EXPIRY_S = 300.0
 # Each name costs about 20 Prometheus series. Further names share OTHER.
 MAX_GROUP_NAMES = 100
+# How often to log a group's jobs that were not sent.
+LOG_INTERVAL_S = 60.0
 
 
 @attrs.define(eq=False, repr=False)
@@ -27,25 +32,40 @@ class _Group:
     """The calls for one group.
 
     Attributes:
-        starts: when the first and last unconfirmed calls since `confirmed_at` began.
-        unconfirmed_at, reason: when and why one of them was last found to be unconfirmed.
+        starts: when the first and last failed calls since `recovered_at` began.
+        failed_at, reason, was_sent: when and why one of them last failed, and if it sent its job.
+        logged_at: when a job that was not sent was last logged, by log level.
     """
 
-    calls: CallStats = attrs.field(factory=lambda: CallStats.zero(["unconfirmed"]))
+    calls: CallStats = attrs.field(factory=lambda: CallStats.zero(["unconfirmed", "not_sent"]))
     confirmed_count: int = 0
-    confirmed_at: float = -inf
+    recovered_at: float = -inf
     starts: tuple[float, float] = (inf, -inf)
-    unconfirmed_at: float = -inf
+    failed_at: float = -inf
     reason: str = ""
+    was_sent: bool = True
+    logged_at: dict[int, float] = attrs.field(factory=dict)
 
     def is_failing(self, now: float) -> bool:
         first, last = self.starts
-        return last - first >= FAILING_S and now < self.unconfirmed_at + EXPIRY_S
+        return last - first >= FAILING_S and now < self.failed_at + EXPIRY_S
+
+    def on_recovered(self, now: float) -> None:
+        self.recovered_at = now
+        self.starts = (inf, -inf)
+
+    def on_failure(self, reason: str, started_at: float, now: float, *, was_sent: bool) -> None:
+        if started_at >= self.recovered_at:
+            self.reason = reason
+            self.was_sent = was_sent
+            self.failed_at = now
+            first, last = self.starts
+            self.starts = (min(first, started_at), max(last, started_at))
 
 
 @attrs.define(eq=False, repr=False)
 class MonitoredCall:
-    """One call of `kept_by`. It counts once, under its first outcome."""
+    """One wait for a confirmation. It counts once, under its first outcome."""
 
     _group: _Group
     _started_at: float
@@ -60,8 +80,7 @@ class MonitoredCall:
         """End the call. Even an overdue one shows that the keepers work."""
         group = self._group
         group.confirmed_count += not self._is_counted
-        group.confirmed_at = now
-        group.starts = (inf, -inf)
+        group.on_recovered(now)
         group.calls.latency.observe(now - self._started_at)
 
     def on_failed(self, reason: str, now: float) -> None:
@@ -74,11 +93,7 @@ class MonitoredCall:
         group = self._group
         group.calls.failed["unconfirmed"] += not self._is_counted
         self._is_counted = True
-        if self._started_at >= group.confirmed_at:
-            group.reason = reason
-            group.unconfirmed_at = now
-            first, last = group.starts
-            group.starts = (min(first, self._started_at), max(last, self._started_at))
+        group.on_failure(reason, self._started_at, now, was_sent=True)
 
 
 @attrs.define(eq=False, repr=False)
@@ -89,19 +104,46 @@ class ConfirmationMonitor:
 
     def begin(self, name: str, now: float) -> MonitoredCall:
         """Note a new call for a group."""
+        return MonitoredCall(self._group(name), now)
+
+    def on_not_sent(self, name: str, reason: str, started_at: float, now: float) -> None:
+        """Count and log a call that has raised NotSent."""
+        group = self._group(name)
+        group.calls.failed["not_sent"] += 1
+        group.on_failure(reason, started_at, now, was_sent=False)
+        # A restart of all keepers is no reason for a warning, unless it takes long.
+        level = logging.WARNING if group.is_failing(now) else logging.INFO
+        if now >= group.logged_at.get(level, -inf) + LOG_INTERVAL_S:
+            group.logged_at[level] = now
+            count = group.calls.failed["not_sent"]
+            logger.log(
+                level,
+                "a job for group %r was not sent (%d since startup): %s",
+                name,
+                count,
+                reason,
+                extra={"event": "queue.not_sent", "count": count},
+            )
+
+    def on_keepers_returned(self, name: str, now: float) -> None:
+        """End a group's failures without waiting for a job to be confirmed."""
+        self._group(name).on_recovered(now)
+
+    def _group(self, name: str) -> _Group:
         if name not in self._groups and len(self._groups) >= MAX_GROUP_NAMES:
             name = OTHER
         if name not in self._groups:
             self._groups[name] = _Group()
-        return MonitoredCall(self._groups[name], now)
+        return self._groups[name]
 
     def issues(self, now: float) -> list[HealthIssue]:
         """Return the problems for `Node.health`. Thread-safe."""
         issues = []
         for name, group in self._groups.copy().items():
             if group.is_failing(now):
-                age_s = max(0.0, now - group.unconfirmed_at)
-                problem = f"had unconfirmed jobs, most recently {age_s:.0f} s ago: {group.reason}"
+                age_s = max(0.0, now - group.failed_at)
+                jobs = "unconfirmed jobs" if group.was_sent else "jobs that were not sent"
+                problem = f"had {jobs}, most recently {age_s:.0f} s ago: {group.reason}"
                 issues.append(HealthIssue(f"group {name!r}", problem=problem))
         return issues
 

@@ -126,7 +126,7 @@ class PartitionDetector:
             self._expired.append(node_id)
 
 
-def format_members(members: Sequence[NodeId]) -> str:
+def format_members(members: Sequence[str]) -> str:
     """List the first MAX_LISTED_MEMBERS members, and count the others."""
     more = len(members) - MAX_LISTED_MEMBERS
     return ", ".join(members[:MAX_LISTED_MEMBERS]) + (f" and {more} more" if more > 0 else "")

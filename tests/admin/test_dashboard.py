@@ -5,13 +5,15 @@ import asyncio
 import pytest
 
 from plumtree_quic import MemberState, Node
+from plumtree_quic.admin import reports
 from plumtree_quic.admin.dashboard import MAX_DETAIL_CHARACTERS, MAX_MEMBERS, HistoryRecorder, view
 from plumtree_quic.api.members import Branch, Member, Peer
+from plumtree_quic.cli.status import show_status, stdout_console
 from plumtree_quic.ids import NodeId
 from plumtree_quic.proto.effects import FellBehind, MemberLagging
 from plumtree_quic.testing import cluster
 from tests.rigs import incident, inside
-from tests.rigs.nodes import node, quic, silent_address
+from tests.rigs.nodes import joined, node, quic, silent_address
 from tests.rigs.private import virtual
 from tests.rigs.relay import free_port
 from tests.rigs.waiting import SPARE_HOST, until
@@ -91,6 +93,58 @@ async def test_seed_that_dials_the_node_first_is_not_silent(pki):
             await until(lambda: a.peer_count() == 1)
             assert silent_seeds(a) == 0
         assert silent_seeds(a) == 0
+
+
+def status_text(each, capsys):
+    show_status(stdout_console(), reports.status(each))
+    return capsys.readouterr().out
+
+
+async def test_status_names_a_silent_seed_even_if_another_has_answered(pki, capsys):
+    with silent_address() as silent:
+        async with node(pki, "b") as b, node(pki, seeds=[b.address, silent]) as a:
+            await until(lambda: a.peer_count() == 1)
+            (line,) = (each for each in status_text(a, capsys).splitlines() if "seeds" in each)
+            assert line.startswith("seeds that have not answered: ")
+            assert (silent in line, b.address in line) == (True, False)
+            assert silent_seeds(a) == 0
+            assert "not answered" not in status_text(b, capsys)
+
+
+async def test_restarted_node_names_its_former_members_until_they_answer(pki, tmp_path, capsys):
+    def silent_members():
+        return [each.name for each in view(a, HistoryRecorder(a))["members_silent"]["first"]]
+
+    async with node(pki, "b") as b, node(pki, "c") as c, node(pki, state_dir=tmp_path / "a") as a:
+        await joined(a, b, c)
+        line = f"members that have not answered since this node restarted: {b.id}, {c.id}\n"
+        assert silent_members() == []
+    async with node(pki, state_dir=tmp_path / "a") as a:
+        assert silent_members() == ["b", "c"]
+        assert line in status_text(a, capsys)
+        async with node(pki, "b") as b:
+            await joined(a, b)
+            assert silent_members() == ["c"]
+        assert silent_members() == ["c"]
+
+
+@virtual
+async def test_quick_restart_is_an_event_but_new_metadata_is_not():
+    async with cluster(3) as net:
+        a, b, _ = net
+        recorder = HistoryRecorder(a)
+        recorder.start()
+        await b.describe(color="blue")
+        await asyncio.sleep(5)
+        assert recorder.events() == []
+        net.crash(b)
+        async with net.node("b") as b:
+            await asyncio.sleep(5)
+            await b.describe(color="green")
+            await asyncio.sleep(5)
+            events = [(each["who"], each["what"]) for each in recorder.events()]
+        assert (events[0], events.count(events[0])) == (("b", "restarted"), 1)
+        await recorder.close()
 
 
 async def test_security_event_is_a_sentence_with_elided_details(recorded):

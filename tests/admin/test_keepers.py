@@ -5,6 +5,7 @@ import contextlib
 import json
 import os
 
+import attrs
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -19,8 +20,10 @@ from plumtree_quic.cli import main
 from plumtree_quic.cli.status_application import application_lines
 from plumtree_quic.node.application import ApplicationStatus
 from plumtree_quic.node.node import runtime_of
+from plumtree_quic.observe.application import KeptGroupStats
 from plumtree_quic.testing import cluster
 from tests.rigs import inside, nodes
+from tests.rigs.durable import logged
 from tests.rigs.http import send
 from tests.rigs.other_user import GROUP
 from tests.rigs.private import virtual
@@ -93,7 +96,7 @@ async def test_every_keeper_shows_the_whole_queue_even_after_a_refill():
             assert metrics(keeper, "pending", "failed", "has_publishers") == [10, 4, 1]
             assert metrics(keeper, "refused_total", "uncopied", "missing_keepers") == [0, 0, 0]
             assert "pending 10, failed 4, oldest 2 minutes" in status_line(keeper)
-            assert status_line(keeper).endswith("% full")
+            assert "% full; 3 of 3 keepers running" in status_line(keeper)
             (row,) = ApplicationRecorder(keeper, 0.0).view(1.0)["kept_groups"]
             assert (row["pending"], row["failed"]) == (10, 4)
 
@@ -111,7 +114,10 @@ async def test_full_keeper_reports_refused_and_uncopied_jobs():
         names = ("pending", "refused_total", "uncopied")
         assert metrics(roomy, *names) == [1_030, 0, 0]
         assert metrics(full, *names) == [1_000, 30, 30]
-        assert status_line(full).endswith("outbox 100% full, refused 30, uncopied 30")
+        assert status_line(full).endswith(
+            "outbox 100% full, refused 30, uncopied 30; 2 of 2 keepers running, but this one "
+            "cannot confirm jobs"
+        )
         assert metrics(full, "health_status") == [1]
 
 
@@ -142,11 +148,65 @@ async def test_rolling_restart_moves_no_alerting_metric_but_a_lost_keeper_does()
         await asyncio.sleep(330)
         for keeper in keepers:
             assert metrics(keeper, "health_status", "missing_keepers") == [1, 1]
-            assert status_line(keeper).endswith("missing keepers 1")
+            assert "missing keepers 1; 2 of 3 keepers running" in status_line(keeper)
             assert "`plumtree-quic forget-keeper g 2`" in reports.status(keeper)["reasons"][0]
             await keeper.forget_keeper("g", "2")
         await asyncio.sleep(10)
         await work(*keepers)
+
+
+@virtual
+async def test_keeper_says_how_many_keepers_run_and_what_they_can_confirm():
+    async with cluster(0) as net:
+        first, second, third = [await start_keeper(net, number) for number in range(3)]
+        await start_node(net.node("keeper#other"))  # it has the identity, but keeps nothing
+
+        async def verdict():
+            await asyncio.sleep(15)
+            return status_line(first).partition("; ")[2], *metrics(first, "running_keepers")
+
+        enough = "keepers running, enough to confirm jobs with up to"
+        assert await verdict() == (f"3 of 3 {enough} 3 copies", 3)
+        await third.shutdown()
+        assert await verdict() == (f"2 of 3 {enough} 2 copies", 2)
+        net.crash(second)
+        too_few = "1 of 3 keepers running, too few to confirm jobs unless copies=1"
+        assert await verdict() == (too_few, 1)
+
+
+@virtual
+async def test_missing_keeper_gets_one_warning_for_all_its_groups(caplog):
+    async with cluster(0) as net:
+        keepers = [net.node(f"keeper#{number}", store=MemoryStore()) for number in range(3)]
+        for keeper in keepers:
+            for name in "abcdefg":
+                keeper.keep_for(name, topics=name, replicas="/node/billing", publishers="/node/web")
+            await keeper.start()
+        await asyncio.sleep(15)
+        await keepers[2].shutdown()
+        await asyncio.sleep(330)
+        status = reports.status(keepers[0])
+        assert status["reasons"] == [
+            (
+                "groups 'a', 'b', 'c', 'd', 'e' and 2 more have had no copy on keeper keeper#2 for "
+                "five minutes; repair or replace that keeper, or run `plumtree-quic forget-keeper "
+                "GROUP 2` for each group"
+            )
+        ]
+        assert all(each["problem"] and each["missing_keepers"] for each in status["kept_groups"])
+        assert len(logged(caplog, "group.unserved")) == 2, "one from each running keeper"
+
+
+def test_status_of_a_node_without_the_newer_fields():
+    kept = attrs.asdict(KeptGroupStats("g", 1, 0, 0.0, "", is_declared=True, has_publishers=True))
+    del kept["running_keepers"], kept["can_confirm"]
+    response = {key: [] for key in ("notices", "subscribers", "groups", "handlers", "requests")}
+    response |= {"kept_groups": [kept], "maps": []}
+    response["confirmations"] = [{"name": "g", "confirmed": 2, "unconfirmed": 1}]
+    assert [each.plain for each in application_lines(response)] == [
+        "keeping messages for group g: replicas 1, pending 0, failed 0, outbox 0% full",
+        "jobs for group g: confirmed 2, unconfirmed 1",
+    ]
 
 
 # --- commands -------------------------------------------------------------------------------------

@@ -22,6 +22,7 @@ from plumtree_quic.admin import client_sessions, permissions
 from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.client.transport import connection
 from plumtree_quic.messages.delays import DUE_HEADER
+from plumtree_quic.node.application import ApplicationStatus
 from plumtree_quic.pubsub.receipt import Receipt
 from plumtree_quic.queues.enqueuer import Enqueuer
 from tests.rigs import nodes
@@ -66,6 +67,7 @@ async def keeper_of(pki, publisher):
 async def test_each_outcome_reaches_the_caller(pki, node, enqueue, monkeypatch):
     with pytest.raises(NotSent):
         await enqueue(ORDERS, "no keeper", timeout=0.05)
+    assert [each.not_sent for each in ApplicationStatus(node).confirmations()] == [1]
     with pytest.raises(NotAllowed, match="this node is /node/a"):
         await enqueue(Queue("orders", str, publishers="b", workers="w"), "stranger")
     with pytest.raises(MessageTooLarge):

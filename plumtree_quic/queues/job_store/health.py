@@ -4,6 +4,7 @@ import logging
 import time
 from collections import defaultdict
 from collections.abc import Collection, Container, Iterator
+from itertools import starmap
 
 import attrs
 
@@ -11,6 +12,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.builtin_names import subject_of
 from plumtree_quic.observe.application import KeptGroupStats
 from plumtree_quic.observe.callback_health import HealthIssue
+from plumtree_quic.observe.partition import format_members
 from plumtree_quic.queues.job_store.retained import READ_RETRY_S, RetainedReader
 from plumtree_quic.queues.protocol.job_store.declared import DeclaredGroup
 from plumtree_quic.queues.protocol.job_store.directory import (
@@ -49,6 +51,7 @@ class JobStoreHealth:
 
     Attributes:
         problems: one for each group name, as the rest of a sentence about that group.
+        missing_keepers: the groups that each missing keeper should have a copy of.
         stalled_names: the groups whose pending messages are not expected to finish soon.
         unkept_names: the groups that this publisher has no ledger for, although they have replicas.
         last_stats: the result of `group_stats` at the last `update`.
@@ -61,22 +64,25 @@ class JobStoreHealth:
     _reduced_names: Container[str]
     _started_at: float
     problems: dict[str, str] = attrs.field(factory=dict)
+    missing_keepers: dict[NodeId, list[str]] = attrs.field(factory=dict)
     stalled_names: set[str] = attrs.field(factory=set)
     unkept_names: set[str] = attrs.field(factory=set)
     last_stats: list[KeptGroupStats] = attrs.field(factory=list)
     # For each name and problem, the number of pending messages at which to log it again.
     _next_logs: dict[tuple[str, str], int] = attrs.field(factory=dict)
     _unknown_since: dict[Candidate, float] = attrs.field(factory=dict)
+    _may_relay: bool = True
 
     def update(self, now: float, *, has_published: bool, may_relay: bool) -> None:
         """Find the problems, and log the new ones."""
         directory = self._directory
+        self._may_relay = may_relay
         identities = self._identities()
         # By name and identity, so that another member cannot hide a group's problem with its own.
         found: defaultdict[str, dict[str | None, str]] = defaultdict(dict)
         for group in directory.groups:
             ledger = group.ledger
-            if problem := self._problem(group, now, may_relay=may_relay):
+            if problem := self._problem(group, now):
                 owner = f"of {ledger.identity} " if len(identities[ledger.name]) > 1 else ""
                 found[ledger.name].setdefault(ledger.identity, owner + problem)
         self._unknown_since = {key: self._unknown_since.get(key, now) for key in directory.unknown}
@@ -118,6 +124,7 @@ class JobStoreHealth:
                 f"declare it again with keep_for, or retire it with {_FORGET_GROUP}"
             )
         self._report({name: list(found[name].values()) for name in found})
+        self._report_missing_keepers()
         self.last_stats = self.group_stats()
 
     def _report(self, found: dict[str, list[str]]) -> None:
@@ -138,6 +145,21 @@ class JobStoreHealth:
                 next_logs[name, problem] = next_log
         self.problems = problems
         self._next_logs = next_logs
+
+    def _report_missing_keepers(self) -> None:
+        """Set `missing_keepers`. Log each keeper once, however many groups it has."""
+        missing = defaultdict(list)
+        for name, declared in sorted(self._directory.declared.items()):
+            for keeper in declared.peers.missing if declared.has_publishers else ():
+                missing[keeper].append(name)
+        for keeper in sorted(missing.keys() - self.missing_keepers.keys()):
+            logger.warning(
+                "keeper %s has been down, or without this keeper's jobs, for five minutes; repair "
+                "or replace it, or remove it with `plumtree-quic forget-keeper`",
+                keeper.name,
+                extra={"event": "group.unserved"},
+            )
+        self.missing_keepers = dict(sorted(missing.items()))
 
     def _identities(self) -> dict[str, set[NodeId]]:
         """Return the identities that use each group name."""
@@ -193,13 +215,14 @@ class JobStoreHealth:
             )
         for each in peers.with_other_topics():
             yield f"has other topics on keeper {each.name}, so the two do not share jobs"
-        for each in peers.missing:
-            yield (
-                f"has had no copy on keeper {each.name} for five minutes; repair or replace that "
-                f"keeper, or run `plumtree-quic forget-keeper {declared.name} {each.instance}`"
-            )
 
-    def _problem(self, group: OfferPlanner, now: float, *, may_relay: bool) -> str:
+    def _can_confirm(self, declared: DeclaredGroup) -> bool:
+        outbox = self._reader.outbox
+        has_room = outbox is not None and outbox.declared_share < 1
+        is_writable = self._store is not None and not self._store.failing
+        return has_room and is_writable and self._may_relay and self._directory.is_named(declared)
+
+    def _problem(self, group: OfferPlanner, now: float) -> str:
         problems = []
         if _is_left_to_keepers(group):
             return ""
@@ -221,7 +244,7 @@ class JobStoreHealth:
             problems[-1] += "; start a replica"
             if not group.ledger.is_declared_work:
                 problems[-1] += f", or {self._how_to_end(group.ledger)}"
-        if group.ledger.shape.is_named and self._store is not None and not may_relay:
+        if group.ledger.shape.is_named and self._store is not None and not self._may_relay:
             problems.append("names this node in keepers, but the policy does not allow it to relay")
         return "; it ".join(problems)
 
@@ -247,7 +270,10 @@ class JobStoreHealth:
     def issues(self) -> list[HealthIssue]:
         """Return the problems for `Node.health`. Thread-safe."""
         problems = self.problems.items()
-        return [HealthIssue(f"group {name!r}", problem=problem) for name, problem in problems]
+        return [
+            *(HealthIssue(f"group {name!r}", problem=problem) for name, problem in problems),
+            *starmap(_missing_keeper_issue, self.missing_keepers.items()),
+        ]
 
     def retired_names(self) -> list[str]:
         """Return the names whose groups were all retired by their own identity. Thread-safe."""
@@ -305,10 +331,34 @@ class JobStoreHealth:
             missing_keepers=len(record.peers.missing) if record else 0,
             keepers=1 + len(record.peers.known) if record else 0,
             is_reduced=name in self._reduced_names,
+            running_keepers=_count_running_keepers(record) if record else 0,
+            can_confirm=record is not None and self._can_confirm(record),
             canceled=0 if declared is None else declared.canceled_count,
             scheduled=scheduled,
             next_due_s=min(each.next_due_s for each in sets) if scheduled else None,
         )
+
+
+def _count_running_keepers(declared: DeclaredGroup) -> int:
+    # A peer has no page in the middle of a long comparison.
+    pages = (each.page for each in declared.peers.live.values() if each.is_answering)
+    return 1 + sum(page is None or page.has_same_topics for page in pages)
+
+
+def _missing_keeper_issue(keeper: NodeId, names: list[str]) -> HealthIssue:
+    if len(names) == 1:
+        label = f"group {names[0]!r}"
+        verb = "has"
+        command = f"`plumtree-quic forget-keeper {names[0]} {keeper.instance}`"
+    else:
+        label = f"groups {format_members([repr(name) for name in names])}"
+        verb = "have"
+        command = f"`plumtree-quic forget-keeper GROUP {keeper.instance}` for each group"
+    problem = (
+        f"{verb} had no copy on keeper {keeper.name} for five minutes; repair or replace that "
+        f"keeper, or run {command}"
+    )
+    return HealthIssue(label, problem=problem)
 
 
 def _is_left_to_keepers(group: OfferPlanner) -> bool:

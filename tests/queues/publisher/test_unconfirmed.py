@@ -73,7 +73,7 @@ async def test_status_and_live_page_show_both_outcomes():
         await vault.confirm(2)
         assert await vault.refusal(copies=3)
         lines = [each.plain for each in application_lines(reports.status(vault.web))]
-        assert "kept_by for group g: confirmed 2, unconfirmed 1" in lines
+        assert "jobs for group g: confirmed 2, unconfirmed 1" in lines
         (row,) = recorder.view(1.0)["confirmations"]
         assert (row["confirmed"], row["unconfirmed"], row["p99_ms"]) == (2, 1, 5_000)
         assert b'kept_by_duration_seconds_count{group="g"} 3.0' in render(vault.web)[0]
