@@ -13,7 +13,7 @@ import attrs
 import pytest
 
 from benchmarks import screenshot
-from plumtree_quic import ConfigError, MemberState, PlumtreeConfig, RemoteError
+from plumtree_quic import ConfigError, MemberState, NotSent, PlumtreeConfig, Queue, RemoteError
 from plumtree_quic.admin import dashboard
 from plumtree_quic.admin.application import MAX_ROWS
 from plumtree_quic.admin.http import HttpServer
@@ -22,6 +22,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages.delays import DUE_HEADER
 from plumtree_quic.node.application import ApplicationStatus
 from plumtree_quic.observe.application import GroupStats, KeptGroupStats
+from plumtree_quic.observe.expiry import format_remaining
 from tests.rigs import inside
 from tests.rigs.browser import CHROMIUM, browser
 from tests.rigs.failed_jobs import broken_replica, declaring, fail_jobs
@@ -176,7 +177,9 @@ async def test_page_shows_the_cluster_and_escapes_markup(pki, tmp_path, screensh
                 assert page_width <= width, "no horizontal overflow"
 
             text = await tab.value("document.body.textContent")
-            assert all(name in text for name in ("alice", "bob", "mallory", "✓ Healthy"))
+            assert all(
+                name in text for name in ("alice", "bob", "mallory", "✓ This node is healthy")
+            )
             # The zone, the topic in the security event and the metadata all appear as plain text.
             assert MARKUP in text
             assert f"note={MARKUP}, long=xxx" in text
@@ -390,17 +393,84 @@ async def test_scheduled_jobs_are_shown_without_a_warning(pki, tmp_path, screens
         async for _ in each_window(tab, url, screenshots, "scheduled-jobs"):
             row = await columns(tab, "jobs")
             assert (row["Pending"], row["Oldest"]) == ("0", "–")
-            assert row["Group"].endswith("12 scheduled, next due in 3 h")
-            assert (await texts(tab, "#subscribers .note"))[-1].endswith("next due in 3 h")
+            assert row["Group"].endswith("12 scheduled, next due in 3.0 hours")
+            assert (await texts(tab, "#subscribers .note"))[-1].endswith("next due in 3.0 hours")
             assert await texts(tab, "#jobs .warning, #subscribers .warning") == []
             assert await tab.value(SCROLLS_SIDEWAYS) is False
         assert tab.problems == []
 
 
-async def test_keeper_shows_refused_and_uncopied_jobs_and_missing_keepers(
-    pki, tmp_path, monkeypatch
-):
-    stats = KeptGroupStats("g", 1, 0, 0.0, "", refused=7, uncopied=2, missing_keepers=1)
+async def test_durations_read_as_in_status(pki, tmp_path):
+    durations_s = [1, 119.4, 120, 150, 3_599, 3_600, 5_400, 86_399, 86_400, 259_190, 86_400_000]
+    async with make_node(pki, "a") as a, serving(a) as url, browser(tmp_path / "profile") as tab:
+        await tab.show(url)
+        await tab.wait_for("document.querySelector('#members tr')")
+        shown = await tab.value(f"{durations_s}.map(duration)")
+    assert shown == list(map(format_remaining, durations_s))
+
+
+async def test_publisher_shows_the_jobs_that_were_not_sent(pki, tmp_path, screenshots):
+    queue = Queue("charges", str, publishers="api", workers="billing")
+    async with (
+        make_node(pki, "api") as api,
+        serving(api) as url,
+        browser(tmp_path / "profile") as tab,
+    ):
+        for _ in range(3):
+            with pytest.raises(NotSent):
+                await queue.enqueue(api, "job", timeout=0.01)
+        async for alarm in each_window(tab, url, screenshots, "not-sent"):
+            row = await columns(tab, "confirmations")
+            assert (row["Unconfirmed"], row["Not sent"]) == ("0", "3")
+            assert row["Group"] == "charges\n3 not sent in the last minute"
+            assert await color(tab, "#confirmations td:last-child") == alarm
+            assert await in_view(tab, "#confirmations td:last-child")
+            assert await tab.value(SCROLLS_SIDEWAYS) is False
+        assert tab.problems == []
+
+
+async def test_last_keeper_warns_once_for_all_its_queues(pki, tmp_path, monkeypatch, screenshots):
+    counts = {"keepers": 3, "running_keepers": 1, "missing_keepers": 2}
+    groups = [
+        KeptGroupStats(name, 1, 0, 0.0, "", has_publishers=True, can_confirm=True, **counts)
+        for name in "abc"
+    ]
+    monkeypatch.setattr(ApplicationStatus, "kept_groups", lambda _self: groups)
+    async with (
+        make_node(pki, "keeper") as keeper,
+        serving(keeper) as url,
+        browser(tmp_path / "profile") as tab,
+    ):
+        async for _ in each_window(tab, url, screenshots, "last-keeper"):
+            assert await texts(tab, "#cluster .warning, #jobs .warning") == [
+                "1 of 3 keepers running: jobs need 2 by default"
+            ]
+            assert (await columns(tab, "jobs"))["Group"].endswith(
+                "1 of 3 keepers running, too few to confirm jobs unless copies=1"
+            )
+
+
+async def test_badge_is_green_only_while_the_cluster_has_no_problem(pki, tmp_path, monkeypatch):
+    green = "rgb(31, 116, 100)"
+    changes = {"health": {"status": "healthy", "reasons": []}}
+    change_view(monkeypatch, changes)
+    async with make_node(pki, "a") as a, serving(a) as url, browser(tmp_path / "profile") as tab:
+        await tab.show(url)
+        await tab.wait_for("document.querySelector('#members tr')")
+        assert await color(tab, "#health") == green
+        changes["members_silent"] = {"count": 2, "first": ["spiffe://test/node/<b>"]}
+        await tab.wait_for("document.querySelector('#cluster.notice')")
+        assert await texts(tab, "#cluster li") == [
+            "1 of 3 members alive",
+            "2 silent since this node restarted: <b> and 1 more",
+        ]
+        assert await texts(tab, "#health") == ["✓ This node is healthy"]
+        assert await color(tab, "#health") != green
+        assert await tab.value("document.title") == "a: 2 silent since this node restarted"
+
+
+async def test_keeper_shows_refused_and_uncopied_jobs(pki, tmp_path, monkeypatch):
+    stats = KeptGroupStats("g", 1, 0, 0.0, "", refused=7, uncopied=2)
     monkeypatch.setattr(ApplicationStatus, "kept_groups", lambda _self: [stats])
     async with make_node(pki, "keeper") as keeper, browser(tmp_path / "profile") as tab:
         server = HttpServer(keeper, "127.0.0.1:0")
@@ -410,7 +480,6 @@ async def test_keeper_shows_refused_and_uncopied_jobs_and_missing_keepers(
         assert await texts(tab, "#jobs .warning") == [
             "7 jobs refused since startup",
             "2 jobs not copied to this keeper",
-            "1 keeper missing",
         ]
         assert (await tab.value(SCROLLS_SIDEWAYS), tab.problems) == (False, [])
         await server.close()
@@ -515,7 +584,7 @@ async def test_page_leads_with_the_problems_of_the_application(pki, tmp_path, sc
             row = await columns(tab, "confirmations")
             assert row["Group"] == "payments\n1 unconfirmed in the last minute"
             assert (row["Confirmed"], row["Unconfirmed"]) == ("0", "1")
-            assert await color(tab, "#confirmations td:last-child") == alarm
+            assert await color(tab, "#confirmations td:nth-last-child(2)") == alarm
             await tab.value("byId('confirmations').closest('section').scrollIntoView()")
             assert await in_view(tab, "#confirmations td:last-child")
             assert await tab.value(SCROLLS_SIDEWAYS) is False
@@ -574,7 +643,7 @@ async def test_first_screen_names_failed_members_and_counts_those_that_left(
                 assert await in_view(tab, "#cluster li")
                 assert await color(tab, "#cluster li:nth-child(2)") == alarm
                 assert await color(tab, "#cluster li:nth-child(3)") != alarm
-                assert (await tab.value("document.title")).endswith(", 2 failed")
+                assert (await tab.value("document.title")).endswith(" 2 failed")
                 assert (await texts(tab, "#figures > div"))[1].startswith("Links2")
             assert tab.problems == []
 

@@ -11,7 +11,7 @@ const MAX_LIST_CHARACTERS = 90; // about three lines on a phone
 const MAX_NAME_CHARACTERS = 60; // of topics and functions, which also have tooltips
 const SVG = "http://www.w3.org/2000/svg";
 const STATES = { alive: "alive", suspect: "suspect", dead: "failed", left: "left" };
-const HEALTH = { healthy: "✓ Healthy", degraded: "! Degraded", unhealthy: "✕ Unhealthy" };
+const HEALTH_ICONS = { healthy: "✓", degraded: "!", unhealthy: "✕" };
 // Why the page may be out of date.
 const STALE = {
   silent: { icon: "?", badge: "No response", text: "This node is not responding." },
@@ -24,7 +24,7 @@ const FAILURES = {
   error: "raised", invalid: "with invalid payloads", unanswered: "timed out or rejected",
   timeout: "timed out", no_handler: "found no handler", busy: "rejected as busy",
   unreachable: "unreachable", not_allowed: "not allowed", other: "too large or cut off",
-  unconfirmed: "unconfirmed",
+  unconfirmed: "unconfirmed", not_sent: "not sent",
 };
 // Characters that are invisible or reorder text, and spaces at either end of a name.
 const INVISIBLE = /(?! )[\p{C}\p{Z}\p{Default_Ignorable_Code_Point}]|^ | $/gu;
@@ -114,11 +114,13 @@ function patchRows(parent, rows) {
 // path if that is ambiguous. If all members share one identity, the label is the instance name.
 function makeLabeler() {
   const names = new Map();
-  for (const { name } of view.members) names.set(name, (names.get(name) || 0) + 1);
-  const identities = new Set(view.members.map(({ id }) => id.split("#")[0]));
-  const shareIdentity = identities.size === 1 && view.members.length > 1;
+  const nameOf = (id) => id.slice(id.lastIndexOf("/") + 1);
+  const ids = [...view.members.map(({ id }) => id), ...view.members_silent.first];
+  for (const name of ids.map(nameOf)) names.set(name, (names.get(name) || 0) + 1);
+  const identities = new Set(ids.map((id) => id.split("#")[0]));
+  const shareIdentity = identities.size === 1 && ids.length > 1;
   return (id) => {
-    const name = id.slice(id.lastIndexOf("/") + 1);
+    const name = nameOf(id);
     const label = names.get(name) > 1 ? id.split("/").slice(3).join("/") : name;
     const [identity, instance] = label.split("#");
     if (!instance) return label;
@@ -127,12 +129,14 @@ function makeLabeler() {
   };
 }
 
+// The same units and rounding as `format_remaining` in observe/expiry.py, which `status` uses.
 function duration(seconds) {
-  if (seconds < 1) return "now";
-  if (seconds < 120) return `${Math.round(seconds)} s`;
-  if (seconds < 7200) return `${Math.round(seconds / 60)} min`;
-  if (seconds < 172800) return `${Math.round(seconds / 3600)} h`;
-  return plural(Math.floor(seconds / 86400), "day");
+  const fixed = (value, digits) => value.toLocaleString("en",
+    { minimumFractionDigits: digits, maximumFractionDigits: digits, roundingMode: "halfEven" });
+  if (seconds >= 86400) return `${fixed(seconds / 86400, 1)} days`;
+  if (seconds >= 3600) return `${fixed(seconds / 3600, 1)} hours`;
+  if (seconds >= 120) return `${fixed(seconds / 60, 0)} minutes`;
+  return `${fixed(seconds, 0)} s`;
 }
 
 function ago(seconds) {
@@ -159,19 +163,25 @@ function timeOfDay(seconds) {
 
 // --- cluster ------------------------------------------------------------------------------------
 
-const memberCount = () =>
-  view.members_alive + view.members_suspect.count + view.members_failed.count;
+const memberCount = () => view.members_alive + view.members_suspect.count +
+  view.members_failed.count + view.members_silent.count;
 
 // Return the cluster's problems, each with the first few members or seeds that it concerns.
 function clusterProblems(label) {
-  const { members_failed: failed, members_suspect: suspect, silent_seeds: seeds } = view;
   const members = (state, { count, first }) =>
-    ({ text: `${number(count)} ${state}`, count, names: first.map(label) });
+    count && { text: `${number(count)} ${state}`, detail: nameList(first.map(label), count) };
+  const { silent_seeds: seeds, seed_error: error } = view;
+  const seedDetail = nameList(seeds.first, seeds.count) +
+    (error ? ` (${elide(error, 2 * MAX_LIST_CHARACTERS)})` : "");
+  // A keeper's groups usually have the same keepers, so one of them speaks for all.
+  const starved = view.kept_groups.find((kept) => kept.running_keepers === 1 && kept.keepers > 1);
   return [
-    members("failed", failed),
-    members("suspect", suspect),
-    { text: "No seed has answered", count: seeds.count, names: seeds.first },
-  ].filter(({ count }) => count);
+    members("failed", view.members_failed),
+    members("suspect", view.members_suspect),
+    members("silent since this node restarted", view.members_silent),
+    seeds.count && { text: "No seed has answered", detail: seedDetail },
+    starved && { text: `1 of ${starved.keepers} keepers running`, detail: "jobs need 2 by default" },
+  ].filter(Boolean);
 }
 
 // List as many names as fit in a few lines, and count the rest.
@@ -186,8 +196,8 @@ function clusterItems(label) {
   const { members_alive: alive, members_left: left } = view;
   return [
     element("li", {}, element("b", {}, `${number(alive)} of ${plural(memberCount(), "member")} alive`)),
-    ...clusterProblems(label).map(({ text, count, names }) =>
-      element("li", { class: "warning" }, element("b", {}, `${text}: `), nameList(names, count))),
+    ...clusterProblems(label).map(({ text, detail }) =>
+      element("li", { class: "warning" }, element("b", {}, `${text}: `), detail)),
     ...(left ? [element("li", {}, `${number(left)} ${left === 1 ? "has" : "have"} left`)] : []),
   ];
 }
@@ -216,7 +226,7 @@ function problemCards(backlogs) {
   const { calls, dead_letters: letters } = view.failures;
   const givenUp = view.given_up
     ? `; ${plural(view.given_up, "failed message")} not dead-lettered` : "";
-  const recentCard = (label, recent, total, note = "") => metricCard(`${label}, last 5 min`,
+  const recentCard = (label, recent, total, note = "") => metricCard(`${label}, last\u00a05\u00a0min`,
     number(recent), `${number(total)} since startup${note}`, { isWarning: recent > 0 });
   return [
     recentCard("Failed calls", calls.recent, calls.total),
@@ -342,13 +352,14 @@ function handlerRow(handler) {
 }
 
 function confirmationRow(group) {
-  const recent = failedCount(group);
+  const recent = failuresOf(group).map(([why, count]) => `${number(count)} ${FAILURES[why]}`);
+  const failedCell = (why) =>
+    numberCell(number(group[why]), why in group.failed || (group.is_failing && group[why] > 0));
   return element("tr", { "data-key": group.name },
     element("td", {}, userText(group.name),
-      warningNote(recent, `${number(recent)} unconfirmed in the last minute`)),
+      warningNote(recent.length, `${recent.join(" and ")} in the last minute`)),
     ...speedCells(group),
-    numberCell(number(group.confirmed)),
-    numberCell(number(group.unconfirmed), recent > 0 || group.is_failing));
+    numberCell(number(group.confirmed)), failedCell("unconfirmed"), failedCell("not_sent"));
 }
 
 function scheduledFact({ scheduled, next_due_s: seconds }) {
@@ -368,9 +379,9 @@ function jobsRow(kept) {
     element("td", {}, userText(kept.name),
       element("span", { class: kept.problem ? "muted note warning" : "muted note" },
         facts.filter(Boolean).join(" · ")),
+      kept.keepers_text ? note(kept.keepers_text) : null,
       warningNote(kept.refused, `${plural(kept.refused, "job")} refused since startup`),
-      warningNote(kept.uncopied, `${plural(kept.uncopied, "job")} not copied to this keeper`),
-      warningNote(kept.missing_keepers, `${plural(kept.missing_keepers, "keeper")} missing`)),
+      warningNote(kept.uncopied, `${plural(kept.uncopied, "job")} not copied to this keeper`)),
     numberCell(number(kept.pending)),
     numberCell(number(kept.failed), kept.failed > 0),
     numberCell(!kept.pending && !kept.failed ? "–"
@@ -458,7 +469,7 @@ function drawApplication() {
   drawPanel("jobs", jobsRows(),
     "Kept on this node. Failed jobs wait until they are retried or discarded.");
   drawPanel("confirmations", failingFirst(view.confirmations).map(confirmationRow),
-    "Calls of kept_by since startup, from this node and its clients.");
+    "Calls of enqueue and kept_by since startup, from this node and its clients.");
   const caption = "Duration and failures in the last minute.";
   const notes = (count > subscribers.length
     ? ` Showing ${subscribers.length} of ${number(count)} subscribers.` : "") +
@@ -738,6 +749,7 @@ function drawView() {
     .filter(Boolean).join(" · ");
   byId("cluster").hidden = false;
   patchChildren(byId("cluster"), clusterItems(label));
+  byId("cluster").classList.toggle("notice", clusterProblems(label).length > 0);
   byId("reasons").hidden = !reasons.length;
   patchChildren(byId("reasons"), reasons.map((reason) => element("li", {}, reason)));
   document.querySelector("main").hidden = false;
@@ -779,14 +791,18 @@ function drawStatus() {
     setText("stale", date === null ? stale.text
       : `${stale.text} The data below is stale: it is from ${timeOfDay(drawnAt)}${day}.`);
     setText("health", `${stale.icon} ${stale.badge}`);
-    byId("health").classList.add("warning");
+    byId("health").className = "badge warning";
     document.title = `${byId("name").textContent}: ${stale.badge.toLowerCase()}`;
   } else if (view !== null) {
     const { status } = view.health;
     const problems = clusterProblems(makeLabeler()).map(({ text }) => text.toLowerCase());
-    setText("health", HEALTH[status]);
-    byId("health").classList.toggle("warning", status !== "healthy");
-    document.title = `${view.name}: ${[status, ...problems].join(", ")}`;
+    setText("health", `${HEALTH_ICONS[status]} This node is ${status}`);
+    // Green would suggest that all is well, so it also requires a cluster without problems.
+    const tone = status !== "healthy" ? "warning" : problems.length ? "neutral" : "good";
+    byId("health").className = `badge ${tone}`;
+    // A narrow tab shows only the start of its title.
+    const parts = status === "healthy" && problems.length ? problems : [status, ...problems];
+    document.title = `${view.name}: ${parts.join(", ")}`;
   }
 }
 
