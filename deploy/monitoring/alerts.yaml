@@ -268,14 +268,23 @@ groups:
           description: >-
             Fix the cause, then run `plumtree-quic failed {{ $labels.group }} --retry --all` on
             {{ if $labels.instance }}that node{{ else }}one keeper only{{ end }}.
-      # The node has already waited for 30 s of unconfirmed calls.
+      # The node has already waited for 30 s of jobs that were unconfirmed or not sent.
       - alert: PlumtreeJobsUnconfirmed
         expr: plumtree_kept_by_failing == 1
         labels: {severity: critical}
         annotations:
           runbook: docs/monitoring.md#plumtreejobsunconfirmed
-          summary: "The keepers are not confirming the jobs of {{ $labels.instance }} for group {{ $labels.group }}"
+          summary: "{{ $labels.instance }} cannot get its jobs for group {{ $labels.group }} confirmed"
           description: "`plumtree-quic status` on that publisher gives the reasons."
+      # PlumtreeJobsUnconfirmed covers a publisher whose calls all fail.
+      - alert: PlumtreeJobsNotSent
+        expr: increase(plumtree_enqueue_not_sent_total[2m]) > 0 unless plumtree_kept_by_failing == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          runbook: docs/monitoring.md#plumtreejobsnotsent
+          summary: "{{ $labels.instance }} keeps turning away some jobs for group {{ $labels.group }}"
+          description: "`enqueue` raises `NotSent`, whose text gives the reason."
       - alert: PlumtreeJobsRefused
         expr: plumtree:jobs_refused:increase5m > 0
         labels: {severity: warning}

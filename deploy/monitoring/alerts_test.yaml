@@ -445,10 +445,41 @@ tests:
           - exp_labels: {severity: critical, job: c, instance: web1, group: billing}
             exp_annotations:
               runbook: docs/monitoring.md#plumtreejobsunconfirmed
-              summary: "The keepers are not confirming the jobs of web1 for group billing"
+              summary: "web1 cannot get its jobs for group billing confirmed"
               description: "`plumtree-quic status` on that publisher gives the reasons."
       - eval_time: 3m
         alertname: PlumtreeJobsUnconfirmed
+        exp_alerts: []
+
+  - name: jobs that keep being turned away among confirmed ones fire, but a restart or an outage does not
+    interval: 1m
+    input_series:
+      - series: 'plumtree_enqueue_not_sent_total{job="c", instance="partly", group="billing"}'
+        values: "0+5x15 75x5"
+      - series: 'plumtree_kept_by_failing{job="c", instance="partly", group="billing"}'
+        values: "0x20"
+      - series: 'plumtree_enqueue_not_sent_total{job="c", instance="restarts", group="billing"}'
+        values: "0 20 20 40x17"
+      - series: 'plumtree_kept_by_failing{job="c", instance="restarts", group="billing"}'
+        values: "0x20"
+      - series: 'plumtree_enqueue_not_sent_total{job="c", instance="outage", group="billing"}'
+        values: "0+60x15 900x5"
+      - series: 'plumtree_kept_by_failing{job="c", instance="outage", group="billing"}'
+        values: "0 1x13 0x5"
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: PlumtreeJobsNotSent
+        exp_alerts: []
+      - eval_time: 15m
+        alertname: PlumtreeJobsNotSent
+        exp_alerts:
+          - exp_labels: {severity: warning, job: c, instance: partly, group: billing}
+            exp_annotations:
+              runbook: docs/monitoring.md#plumtreejobsnotsent
+              summary: "partly keeps turning away some jobs for group billing"
+              description: "`enqueue` raises `NotSent`, whose text gives the reason."
+      - eval_time: 18m
+        alertname: PlumtreeJobsNotSent
         exp_alerts: []
 
   - name: a missing keeper fires once for its group, until it is replaced
