@@ -4,7 +4,6 @@ A call is unconfirmed if it raises NotCovered, is canceled, or has waited for OV
 fails if it raises NotSent. Times are monotonic seconds.
 """
 
-import logging
 from math import inf
 
 import attrs
@@ -12,8 +11,6 @@ import attrs
 from plumtree_quic.observe.application import ConfirmationStats
 from plumtree_quic.observe.callback_health import HealthIssue
 from plumtree_quic.observe.calls import OTHER, CallStats
-
-logger = logging.getLogger("plumtree_quic")
 
 # The default timeout. A call without a timeout would otherwise never be reported.
 OVERDUE_S = 10.0
@@ -34,7 +31,7 @@ class _Group:
     Attributes:
         starts: when the first and last failed calls since `recovered_at` began.
         failed_at, reason, was_sent: when and why one of them last failed, and if it sent its job.
-        logged_at: when a job that was not sent was last logged, by log level.
+        logged_at: when a job that was not sent was last logged, by `is_failing` at the time.
     """
 
     calls: CallStats = attrs.field(factory=lambda: CallStats.zero(["unconfirmed", "not_sent"]))
@@ -44,11 +41,19 @@ class _Group:
     failed_at: float = -inf
     reason: str = ""
     was_sent: bool = True
-    logged_at: dict[int, float] = attrs.field(factory=dict)
+    logged_at: dict[bool, float] = attrs.field(factory=dict)
 
     def is_failing(self, now: float) -> bool:
         first, last = self.starts
         return last - first >= FAILING_S and now < self.failed_at + EXPIRY_S
+
+    def stats(self, name: str, now: float) -> ConfirmationStats:
+        return ConfirmationStats(
+            name=name,
+            calls=self.calls.snapshot(),
+            confirmed=self.confirmed_count,
+            is_failing=self.is_failing(now),
+        )
 
     def on_recovered(self, now: float) -> None:
         self.recovered_at = now
@@ -106,24 +111,18 @@ class ConfirmationMonitor:
         """Note a new call for a group."""
         return MonitoredCall(self._group(name), now)
 
-    def on_not_sent(self, name: str, reason: str, started_at: float, now: float) -> None:
-        """Count and log a call that has raised NotSent."""
+    def on_not_sent(
+        self, name: str, reason: str, started_at: float, now: float
+    ) -> ConfirmationStats | None:
+        """Count a call that has raised NotSent. Return the counters if it should be logged."""
         group = self._group(name)
         group.calls.failed["not_sent"] += 1
         group.on_failure(reason, started_at, now, was_sent=False)
-        # A restart of all keepers is no reason for a warning, unless it takes long.
-        level = logging.WARNING if group.is_failing(now) else logging.INFO
-        if now >= group.logged_at.get(level, -inf) + LOG_INTERVAL_S:
-            group.logged_at[level] = now
-            count = group.calls.failed["not_sent"]
-            logger.log(
-                level,
-                "a job for group %r was not sent (%d since startup): %s",
-                name,
-                count,
-                reason,
-                extra={"event": "queue.not_sent", "count": count},
-            )
+        is_failing = group.is_failing(now)
+        if now < group.logged_at.get(is_failing, -inf) + LOG_INTERVAL_S:
+            return None
+        group.logged_at[is_failing] = now
+        return group.stats(name, now)
 
     def on_keepers_returned(self, name: str, now: float) -> None:
         """End a group's failures without waiting for a job to be confirmed."""
@@ -149,12 +148,4 @@ class ConfirmationMonitor:
 
     def stats(self, now: float) -> list[ConfirmationStats]:
         """Return a copy of each group's counters. Thread-safe."""
-        return [
-            ConfirmationStats(
-                name=name,
-                calls=group.calls.snapshot(),
-                confirmed=group.confirmed_count,
-                is_failing=group.is_failing(now),
-            )
-            for name, group in self._groups.copy().items()
-        ]
+        return [group.stats(name, now) for name, group in self._groups.copy().items()]

@@ -71,6 +71,7 @@ async def test_metrics_follow_messages_from_pending_to_expired():
             ("kept_group_uncopied", "g"): 0,
             ("kept_group_missing_keepers", "g"): 0,
             ("kept_group_keepers", "g"): 0,
+            ("kept_group_running_keepers", "g"): 0,
             ("kept_group_reduced", "g"): 0,
             ("losses_total", "kept_expired"): 0,
             ("losses_total", "kept_dropped"): 0,

@@ -7,6 +7,7 @@ import time
 
 import pytest
 
+from plumtree_quic import NotSent, Queue
 from plumtree_quic.admin.instance_jobs import InstanceJobs
 from plumtree_quic.cli import main
 from plumtree_quic.instance_dirs import MARKER_FILE
@@ -76,6 +77,8 @@ async def add_application(node, other):
     """Give each list in the node's status an entry."""
     Worker(node, "mail", group="mail", durable=False)  # "g" must be the only kept group
     node.shared_map("flags")
+    with pytest.raises(NotSent):
+        await Queue("q", str, publishers=node.id.path, workers="w").enqueue(node, "", timeout=0.01)
     node.handler("echo", lambda request: request.payload)
     await other.request(node.id, b"", handler="echo", timeout=WAIT_S)
     other.handler("echo", lambda request: request.payload)
