@@ -21,7 +21,7 @@ from plumtree_quic.queues.job_store.delays import Delays
 from plumtree_quic.queues.job_store.intake import Intake
 from plumtree_quic.queues.job_store.outbox import Demand, Outbox
 from plumtree_quic.queues.job_store.outbox_keys import OutboxKeys
-from plumtree_quic.queues.job_store.outbox_pools import NO_GROUP, Failed, Holders
+from plumtree_quic.queues.job_store.outbox_pools import Failed, Holders
 from plumtree_quic.queues.job_store.own_streams import OwnStreams
 from plumtree_quic.queues.job_store.retained import RetainedReader
 from plumtree_quic.queues.job_store.saved_ledgers import SavedLedgers
@@ -184,10 +184,13 @@ class JobIndexer:
             return Demand(is_needed=True, jobs=jobs, is_known=False)
         jobs = 0
         letter_count = 0
+        letter_names = []
         is_known = True
         for declared in self._declared_for(stream) if self._directory.declared else ():
             letters = size_of(declared.dead_lettered.inside(stream, [span]))
             letter_count = max(letter_count, letters)
+            if letters:
+                letter_names.append(declared.name)
             jobs = max(jobs, declared.count_jobs(stream, span) - letters)
             if declared.has_publishers and stream not in self.own:
                 is_waiting = self.intake is not None and self.intake.waiting.inside(stream, [span])
@@ -197,8 +200,11 @@ class JobIndexer:
         if jobs:
             return Demand(True, jobs, is_known)
         holders, count = self._holders(stream, span)
-        if letter_count and (not count or isinstance(holders, Failed)):
-            return Demand(True, 0, is_known, Failed.DECLARED_DEAD_LETTERED, letter_count)
+        if letter_count and (not count or holders.failure is not None):
+            holders = Holders(failure=Failed.DECLARED_DEAD_LETTERED)
+            count = letter_count
+        elif letter_count:
+            holders = holders._replace(other_names=holders.other_names.union(letter_names))
         return (
             Demand(True, 0, is_known, holders, count)
             if count
@@ -210,6 +216,7 @@ class JobIndexer:
         groups = []
         pending_count = 0
         failed_count = 0
+        failed_names = set()
         failure = Failed.DEAD_LETTERED
         is_own = stream in self.own
         for group in self._directory.groups:
@@ -224,12 +231,15 @@ class JobIndexer:
                     stream, [span]
                 )
                 failed_count = max(failed_count, size_of(failed))
+                if failed:
+                    failed_names.add(ledger.name)
                 if ledger.dead_lettered.missing(stream, failed):
                     failure = Failed.OTHER
         if not groups:
-            return failure, failed_count
-        # This node cannot make another publisher wait.
-        holders = frozenset(groups) if is_own else NO_GROUP
+            return Holders(other_names=frozenset(failed_names), failure=failure), failed_count
+        holders = Holders.pending(groups, is_own=is_own)
+        if failed_names:
+            holders = holders._replace(other_names=holders.other_names | failed_names)
         return holders, max(pending_count, failed_count)
 
     def _on_evicted(self, stream: Process, span: Range) -> None:
@@ -301,7 +311,7 @@ class JobIndexer:
             )
         ]
         if groups:
-            holders = frozenset(groups) if is_own else NO_GROUP
+            holders = Holders.pending(groups, is_own=is_own)
             self.outbox.put(bundle, origin, is_own=is_own, holders=holders)
             self.on_outbox_changed()
 
@@ -347,7 +357,7 @@ class JobIndexer:
         assert self.outbox is not None
         bundle = stored.bundle
         if groups := self._groups_on(bundle.topics):
-            self.outbox.put(bundle, stored.origin, is_own=True, holders=groups)
+            self.outbox.put(bundle, stored.origin, is_own=True, holders=Holders(groups))
             self.on_outbox_changed()
             self.reader.index(bundle, self._arrivals)
         else:

@@ -3,8 +3,13 @@
 The ledgers say which bundles are needed. A row is *declared* while it has a pending or failed job
 of a declared group. Declared rows are never evicted, and new ones are rejected when they fill the
 budget. The other rows share a quarter of the bytes, yield to declared rows, and expire. Beyond that
-share, failed jobs are evicted first, and then the jobs of the groups that are not working. For the
-others, publishing waits instead: see outbox_wait.py.
+share, rows are evicted in this order:
+
+1. Those of abandoned groups, the largest group first, while they take more space than the other
+   evictable rows. An outage looks the same, so it must not lose its jobs to a heap of failed ones.
+2. Failed jobs.
+3. The oldest jobs of the groups that are not working. For the others, publishing waits instead: see
+   outbox_wait.py.
 """
 
 import asyncio
@@ -90,6 +95,7 @@ class Outbox:
         may_evict: False while undeclared rows may still turn out to be declared.
         may_expire: False until the rows of delayed jobs have been postponed, after a restart.
         max_share: returns the `undeclared_share` above which a pool's rows are evicted.
+        absences: returns the names of the groups without replicas, and for how many seconds.
     """
 
     _store: MessageStore
@@ -101,6 +107,7 @@ class Outbox:
     _on_corrupt: Callable[[Process, Range], None]
     _on_evicted: Callable[[Process, Range], None]
     max_share: Callable[[Pool], float] = lambda _: 1.0
+    absences: Callable[[], Mapping[str, float]] = dict
     job_count: int = 0
     declared_bytes: int = 0
     pools: Pools = attrs.field(factory=Pools)
@@ -331,44 +338,78 @@ class Outbox:
         cutoff_ms = 1000 * (time.time() - self.retention_s) if self.may_expire else -inf
         if self._earliest_due_ms <= cutoff_ms:
             self._end_postponements(cutoff_ms)
-        pools = list(self.pools)
-        is_full = self.undeclared_share > 1
-        max_shares = [self.max_share(each) if is_full else 1.0 for each in pools]
-
-        def oldest(index: int, stream: Process) -> Iterator[tuple[float, int, Process, int]]:
-            """Yield the place in line of a pool's oldest row. Expired rows come first."""
-            pool = pools[index]
-            if seqs := pool.seqs.get(stream):
-                signed_at = self._streams[stream].rows[seqs.lowest].signed_at
-                holders = pool.holders
-                rank = holders if isinstance(holders, Failed) else len(Failed) + max_shares[index]
-                is_lasting = pool.is_postponed or holders is Failed.DECLARED_DEAD_LETTERED
-                is_expired = signed_at <= cutoff_ms and not is_lasting
-                yield -1 if is_expired else rank, signed_at, stream, index
-
-        heap = [
-            each for at, pool in enumerate(pools) for key in pool.seqs for each in oldest(at, key)
-        ]
-        heapq.heapify(heap)
         remaining = SLICE_ROWS
-        while heap and remaining:
-            rank, _, stream, index = heapq.heappop(heap)
-            pool = pools[index]
-            if stream in pool.seqs and (rank < 0 or self._is_excess(pool, max_shares[index])):
-                row = self._streams[stream].rows[pool.seqs[stream].lowest]
-                first, last = span = row.large or (row.first, row.last)
-                for seq in range(first, last + 1) if row.large else (first,):
-                    self.give_up(stream, seq)
-                self._on_evicted(stream, span)
-                remaining -= 1
-                for each in oldest(index, stream):
-                    heapq.heappush(heap, each)
-        return not remaining
+        for stream, row in self._victims(cutoff_ms):
+            first, last = span = row.large or (row.first, row.last)
+            for seq in range(first, last + 1) if row.large else (first,):
+                self.give_up(stream, seq)
+            self._on_evicted(stream, span)
+            if not (remaining := remaining - 1):
+                return True
+        return False
 
-    def _is_excess(self, pool: Pool, max_share: float) -> bool:
-        if pool.holders is Failed.DECLARED_DEAD_LETTERED:
-            return not self.has_room(self.pools.count + pool.count, self.pools.size + pool.size)
-        return self.undeclared_share > max_share
+    def _victims(self, cutoff_ms: float) -> Iterator[tuple[Process, OutboxRow]]:
+        """Yield the rows to evict. The caller removes each before it takes the next."""
+        expiring = (each for each in self.pools if not (each.is_postponed or each.is_declared))
+        yield from self._oldest(dict.fromkeys(expiring, ()), lambda _: True, cutoff_ms)
+        if not self._is_overfull():
+            return
+        max_shares = {each: self.max_share(each) for each in self.pools}
+        abandoned = self.pools.abandoned(self.absences(), self.share_of)
+        others = self.pools.usage(lambda pool: pool not in abandoned and max_shares[pool] <= 1)
+
+        def rank(pool: Pool) -> float:
+            failure = pool.holders.failure
+            return len(Failed) + max_shares[pool] if failure is None else failure
+
+        def outweighs_others(_: Pool) -> bool:
+            share = self.share_of(*self.pools.usage(abandoned.__contains__))
+            return self._is_overfull() and share > self.share_of(*others)
+
+        def is_excess(pool: Pool) -> bool:
+            if pool.is_declared:
+                return self._has_excess_letters()
+            return self.undeclared_share > max_shares[pool]
+
+        by_size = {pool: (-share, rank(pool)) for pool, share in abandoned.items()}
+        yield from self._oldest(by_size, outweighs_others)
+        yield from self._oldest({each: (rank(each),) for each in self.pools}, is_excess)
+
+    def _oldest(
+        self,
+        ranks: Mapping[Pool, tuple[float, ...]],
+        is_excess: Callable[[Pool], bool],
+        until_ms: float = inf,
+    ) -> Iterator[tuple[Process, OutboxRow]]:
+        """Yield the rows that were signed up to a time, by rank and age, while they are excess."""
+        pools = list(ranks)
+        heap: list[tuple[tuple[float, ...], int, Process, int]] = []
+
+        def first_row(pool: Pool, stream: Process) -> OutboxRow | None:
+            seqs = pool.seqs.get(stream)
+            return self._streams[stream].rows[seqs.lowest] if seqs else None
+
+        def line_up(index: int, stream: Process) -> None:
+            if (row := first_row(pools[index], stream)) and row.signed_at <= until_ms:
+                heapq.heappush(heap, (ranks[pools[index]], row.signed_at, stream, index))
+
+        for index, pool in enumerate(pools):
+            for stream in pool.seqs:
+                line_up(index, stream)
+        while heap:
+            *_, stream, index = heapq.heappop(heap)
+            pool = pools[index]
+            if (row := first_row(pool, stream)) and row.signed_at <= until_ms and is_excess(pool):
+                yield stream, row
+                line_up(index, stream)
+
+    def _is_overfull(self) -> bool:
+        return self.undeclared_share > 1 or self._has_excess_letters()
+
+    def _has_excess_letters(self) -> bool:
+        """Whether there are dead-lettered declared jobs, and the budget has no room for all."""
+        count, size = self.pools.usage(lambda pool: pool.is_declared)
+        return bool(size) and not self.has_room(self.pools.count + count, self.pools.size + size)
 
     # --- the budget -------------------------------------------------------------------------------
 
@@ -421,7 +462,7 @@ class Outbox:
         since_ms = state.due_ms.get(row.first, row.signed_at)
         share = max(0.0, time.time() - since_ms / 1000) / max(self.retention_s, 1e-9)
         if counts_space:
-            usage = self.pools.usage(lambda pool: not isinstance(pool.holders, Failed))
+            usage = self.pools.usage(lambda pool: pool.holders.failure is None)
             share = max(share, self.share_of(*usage))
         return min(1.0, share)
 

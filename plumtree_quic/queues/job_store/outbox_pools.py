@@ -1,7 +1,9 @@
 """Sorts the outbox's evictable rows by who needs them, which decides the order of eviction."""
 
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping
 from enum import IntEnum
+from typing import NamedTuple
 
 import attrs
 
@@ -11,6 +13,11 @@ from plumtree_quic.queues.protocol.job_store.offer_planner import OfferPlanner
 from plumtree_quic.queues.protocol.replica.sets import SeqSets
 from plumtree_quic.store.memory import ENTRY_OVERHEAD_BYTES
 from plumtree_quic.store.outbox import OutboxRow
+
+# A group without replicas counts as abandoned after this long, which outlasts a deploy.
+ABANDONED_S = 300.0
+# It does so at once while such groups hold more than this share of the space.
+ABANDONED_SHARE = 0.5
 
 
 class Failed(IntEnum):
@@ -22,9 +29,28 @@ class Failed(IntEnum):
     OTHER = 2
 
 
-Holders = frozenset[OfferPlanner] | Failed
-"""The groups for which a row has pending jobs of this node, unless all of its jobs have failed."""
-NO_GROUP: Holders = frozenset()
+class Holders(NamedTuple):
+    """Who needs a row.
+
+    Attributes:
+        groups: those for which it has pending jobs of this node.
+        other_names: the groups for which it has failed jobs, or copies of another node's jobs.
+        failure: set if all of its jobs have failed.
+    """
+
+    groups: frozenset[OfferPlanner] = frozenset()
+    other_names: frozenset[str] = frozenset()
+    failure: Failed | None = None
+
+    @classmethod
+    def pending(cls, groups: Collection[OfferPlanner], *, is_own: bool) -> Holders:
+        """Return the holders of pending jobs. This node cannot make another publisher wait."""
+        if is_own:
+            return cls(frozenset(groups))
+        return cls(other_names=frozenset(each.ledger.name for each in groups))
+
+
+NO_GROUP = Holders()
 
 
 @structs.define(eq=False)
@@ -43,7 +69,17 @@ class Pool:
     @property
     def groups(self) -> frozenset[OfferPlanner]:
         """The groups that have yet to finish its jobs."""
-        return frozenset() if isinstance(self.holders, Failed) else self.holders
+        return self.holders.groups
+
+    @property
+    def names(self) -> frozenset[str]:
+        """The names of all groups that need it."""
+        return self.holders.other_names.union(each.ledger.name for each in self.groups)
+
+    @property
+    def is_declared(self) -> bool:
+        """Whether it has only the dead-lettered jobs of declared groups."""
+        return self.holders.failure is Failed.DECLARED_DEAD_LETTERED
 
 
 @attrs.define(eq=False, repr=False)
@@ -82,7 +118,7 @@ class Pools:
     def _account(self, pool: Pool, count: int, size: int) -> None:
         pool.count += count
         pool.size += size
-        if pool.holders is not Failed.DECLARED_DEAD_LETTERED:
+        if not pool.is_declared:
             self.count += count
             self.size += size
 
@@ -94,3 +130,29 @@ class Pools:
     def usage_of(self, groups: set[OfferPlanner]) -> tuple[int, int]:
         """Return the jobs and bytes that any of these groups has yet to finish."""
         return self.usage(lambda pool: not groups.isdisjoint(pool.groups))
+
+    def abandoned(
+        self, absent_s: Mapping[str, float], share_of: Callable[[int, int], float]
+    ) -> dict[Pool, float]:
+        """Return the pools that only abandoned groups need, with the share of the smallest of them.
+
+        `absent_s` says for how long each group without replicas has had none.
+        """
+        names_of = {each: each.names for each in self if not each.is_declared}
+
+        def needed_only_by(names: set[str]) -> set[Pool]:
+            return {pool for pool, needing in names_of.items() if needing and needing <= names}
+
+        pools = needed_only_by(set(absent_s))
+        if share_of(*self.usage(pools.__contains__)) <= ABANDONED_SHARE:
+            pools = needed_only_by({name for name in absent_s if absent_s[name] >= ABANDONED_S})
+        counts: Counter[str] = Counter()
+        sizes: Counter[str] = Counter()
+        for pool in pools:
+            for name in names_of[pool]:
+                counts[name] += pool.count
+                sizes[name] += pool.size
+        return {
+            pool: min(share_of(counts[name], sizes[name]) for name in names_of[pool])
+            for pool in pools
+        }

@@ -81,6 +81,15 @@ class OutboxWait:
             (CYCLE_SHARE if at.pace.is_in_cycle(now) else inf for at in working), default=1.0
         )
 
+    def absences(self) -> dict[str, float]:
+        """See `Outbox.absences`. A group is present if any version is, or broadcasts await it."""
+        now = time.monotonic()
+        return {
+            name: now - max(each.seen_at for each in groups)
+            for name, groups in self._directory.by_name().items()
+            if not any(each.replicas or self._is_working(each, now) for each in groups)
+        }
+
     def _is_working(self, group: OfferPlanner, now: float) -> bool:
         """Whether waiting for a group would make room. Sleeping jobs make none for a long time."""
         pending = group.ledger.pending
