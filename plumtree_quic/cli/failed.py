@@ -36,8 +36,9 @@ def failed(
     If a job was dead-lettered, retry it or replay its letter, never both.
 
     --retry and --discard need --all or IDs. With '-' as the ID, the command reads the first word of
-    each line of stdin. Only the node's own user and root may use them, or --payloads. On a named
-    keeper, --retry --all leaves out the jobs of a revoked or denied publisher.
+    each line of stdin, and refuses a line with several IDs. Only the node's own user and root may
+    use them, or --payloads. On a named keeper, --retry --all leaves out the jobs of a revoked or
+    denied publisher.
 
     Publishers keep the jobs, so run this on each publisher's host. It covers all running instances
     that share the state directory. If the group's keepers declare publishers, run it on one keeper

@@ -3,6 +3,7 @@
 import base64
 import io
 import json
+import re
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -17,7 +18,14 @@ from plumtree_quic.api.message import Message
 from plumtree_quic.cli.control import escape_payload
 from plumtree_quic.cli.lines import read_lines
 from plumtree_quic.client.protocol.jobs import READ_SIZE, pack_ids
-from plumtree_quic.errors import ConfigError, MessageTooLarge, NotAllowed, PlumtreeError, escape
+from plumtree_quic.errors import (
+    ConfigError,
+    MessageTooLarge,
+    NotAllowed,
+    PlumtreeError,
+    escape,
+    quote,
+)
 from plumtree_quic.observe.expiry import format_remaining
 
 limit_option = click.option(
@@ -34,6 +42,12 @@ json_option = click.option(
 )
 _VERBS = {"retry_failed": "retried", "discard_failed": "discarded", "cancel_pending": "canceled"}
 _GONE = "it has finished meanwhile"
+# The end of an ID. Its epoch is a Unix time in milliseconds, which tells it from a date.
+_ID_END = r"/\d{10,}/\d+"
+_ANY_ID = re.compile(_ID_END)
+# After the ID in a line of the list. Its headers and payload can mention other jobs.
+_LIST_COLUMNS = re.compile(r"\[.*?\] age ")
+_LISTED_ID = re.compile(rf"{_ID_END} \[[^]]{{0,255}}\] age ")
 
 
 def change_jobs(
@@ -65,9 +79,19 @@ def change_jobs(
 
 
 def _read_ids() -> list[str]:
-    """Return the first word of each line of stdin."""
+    """Return the first word of each line of stdin. Raises ConfigError if a line has more IDs."""
     cast(io.TextIOWrapper, sys.stdin).reconfigure(encoding="utf-8-sig", newline=None)
-    return [line.split(maxsplit=1)[0] for line in read_lines(sys.stdin) if line.strip()]
+    ids = []
+    for number, line in enumerate(read_lines(sys.stdin), 1):
+        words = line.split(maxsplit=1)
+        rest = "".join(words[1:])
+        if (_LISTED_ID if _LIST_COLUMNS.match(rest) else _ANY_ID).search(rest):
+            raise ConfigError(
+                f"line {number:,} of stdin has more IDs after {quote(words[0])}; put each ID on "
+                "its own line; nothing was changed"
+            )
+        ids += words[:1]
+    return ids
 
 
 def list_jobs(

@@ -32,16 +32,18 @@ def pending(
     was delayed, or waits for an attempt of retry_for, it also prints when that is due.
 
     --cancel needs --all or IDs. A job that is named by its ID is canceled even if it has failed
-    meanwhile, and skipped if it has finished. --all leaves the failed jobs. With '-' as the ID, the
-    command reads the first word of each line of stdin. If an ID is malformed, nothing is canceled.
-    A job that has started is not interrupted. Only the node's own user and root may use --cancel
-    and --payloads. Only a node that has declared the group with keep_for can cancel jobs.
+    meanwhile, and skipped if it has finished. A keeper waits for the jobs that it has not received
+    yet. --all leaves the failed jobs. With '-' as the ID, the command reads the first word of each
+    line of stdin. If an ID is malformed, or a line has several, nothing is canceled. A job that has
+    started is not interrupted. Only the node's own user and root may use --cancel and --payloads.
+    Only a node that has declared the group with keep_for can cancel jobs.
 
     Publishers keep the jobs, so run this on each publisher's host. It covers all running instances
     that share the state directory. If the group's keepers declare publishers, run it on one keeper.
 
-    Exits with 1 if the group is unknown, an instance does not respond, a job cannot be read, or a
-    cancellation has not reached the workers or the other keepers within 30 s.
+    Exits with 1 if the group is unknown, an instance does not respond, or a job cannot be read. So
+    it does if, within 30 s, a keeper has not received a job, or a cancellation has not reached the
+    workers or the other keepers.
     """
     check_group_name(group)
     if not cancel:

@@ -24,7 +24,8 @@ from plumtree_quic.admin import permissions
 from plumtree_quic.admin.control_client import send_request, socket_path
 from plumtree_quic.cli import main
 from plumtree_quic.messages.delays import DUE_HEADER
-from plumtree_quic.queues.job_store import jobs
+from plumtree_quic.queues.job_store import cancellation, jobs
+from tests.rigs import nodes
 from tests.rigs.failed_jobs import broken_replica, declaring, fail_jobs
 from tests.rigs.other_user import GROUP
 from tests.rigs.private import policy_text
@@ -222,6 +223,51 @@ async def test_command_reads_lists_as_editors_save_them(pki, tmp_path, command, 
                 "",
             )
         assert await pending_ids(node) == ids[6:]
+
+
+@pytest.mark.parametrize(
+    "words", [("pending", "--cancel"), ("failed", "--retry"), ("failed", "--discard")], ids=str
+)
+async def test_command_refuses_a_line_with_several_ids(pki, tmp_path, command, monkeypatch, words):
+    async def change(text):
+        monkeypatch.setattr("sys.stdin", stdin(text.encode()))
+        return await command(words[0], "g", words[1], "-")
+
+    async with declaring(pki, tmp_path) as node:
+        async with broken_replica(pki, node):
+            first, second, third = await fail_jobs(node, 3)
+        joined = " ".join((await command("failed", "g", "--payloads"))[1].splitlines())
+        for line in (f"{first} {second}", f"{first}\tand,{second}", f"{first} [{second}]", joined):
+            code, output, errors = await change(f"{third}\n{line}\n")
+            assert (code, output, "line 2 of stdin has more IDs" in errors) == (2, "", True)
+        assert len(await node.failed("g")) == 3
+        mention = f'{first} [orders] age 3 s headers {{"replay.id": "{third}"}} payload {third}'
+        assert (await change(f"{mention}\n{second} since 2026/10/15\n"))[0] == 0
+        assert [job.id for job in await node.failed("g")] == [third]
+
+
+async def test_keeper_names_the_unseen_ids_to_every_caller(
+    pki, tmp_path, client, command, monkeypatch
+):
+    monkeypatch.setattr(cancellation, "TIMEOUT_S", 0.2)
+    async with declaring(pki, tmp_path, declares=False) as keeper:
+        keeper.keep_for("g", topics="orders", replicas="/node/w", publishers="/node/web")
+        async with nodes.node(pki, "web", seeds=[keeper.address]) as web:
+            await web.ready(WAIT_S)
+            receipts = [await web.broadcast(b"", "orders") for _ in range(4)]
+            for receipt in receipts:
+                await receipt.kept_by("/node/a", group="g", copies=1, timeout=WAIT_S)
+        ids = [each.id for each in receipts]
+        unseen = f"web/{ids[0].epoch}/9"
+        with pytest.raises(NotCovered, match=unseen):
+            await client.cancel_pending("g", [ids[0], unseen])
+        with Client(tmp_path, timeout=WAIT_S) as blocking:
+            for caller, job_id in ((blocking, ids[1]), (keeper.blocking, ids[2])):
+                with pytest.raises(NotCovered, match=unseen):
+                    await asyncio.to_thread(caller.cancel_pending, "g", [unseen, job_id])
+        code, output, errors = await command("pending", "g", "--cancel", "--json", ids[3], unseen)
+        assert (code, output, unseen in errors, "1 by this call" in errors) == (1, "", True, True)
+        assert await keeper.pending("g") == []
 
 
 async def test_clients_and_command_cancel_failed_jobs_by_id(pki, tmp_path, client, command):

@@ -2,6 +2,9 @@
 
 The other keepers read the change in this one's record. queues/protocol/job_store/untold.py tells
 the replicas.
+
+A job is confirmed before all keepers have it, so a keeper waits for the IDs that it has not seen. A
+publisher has all of its own jobs, and other IDs can belong to the instances beside it.
 """
 
 import asyncio
@@ -11,8 +14,9 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 
 import attrs
 
+from plumtree_quic import structs
 from plumtree_quic.errors import NotAllowed, NotCovered
-from plumtree_quic.ids import NodeId
+from plumtree_quic.ids import MessageId, NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Range
@@ -29,6 +33,44 @@ logger = logging.getLogger("plumtree_quic")
 TIMEOUT_S = 30.0
 # A keeper that is slower than this reads the change in its next comparison.
 PROMPT_TIMEOUT_S = 1.0
+# Checking this many unseen IDs takes a fifth of the poll interval, which grows with their number.
+POLLED_IDS = 1_000
+MAX_POLL_INTERVAL_S = 5.0
+MAX_NAMED_IDS = 100
+
+
+@structs.define(eq=False)
+class _Call:
+    """The progress of one cancellation.
+
+    Attributes:
+        count: how many jobs it has canceled.
+        unseen: the IDs that it still waits for.
+        problem, unaware: why the canceled jobs may still run, and who has yet to hear of them.
+    """
+
+    name: str
+    count: int = 0
+    unseen: Sequence[MessageId | str] = ()
+    problem: str = ""
+    unaware: Sequence[NodeId] = ()
+
+    def timeout_error(self) -> NotCovered:
+        """Return the error that says what remains to be done."""
+        text = (
+            f"jobs of group {self.name!r} are canceled on this node ({self.count:,} by this call)"
+        )
+        if self.problem:
+            text += f", but may still run, because {self.problem}; it keeps trying"
+        if unseen := list(dict.fromkeys(map(str, self.unseen))):
+            more = len(unseen) - MAX_NAMED_IDS
+            ids = " ".join(unseen[:MAX_NAMED_IDS]) + (f" and {more:,} more" if more > 0 else "")
+            text = (
+                f"{len(unseen):,} IDs were not canceled, because this keeper has no such job of "
+                f"group {self.name!r}, and no record that it has finished; check them, or repeat "
+                f"the call on another keeper: {ids}"
+            ) + (f"; the other {text}" if self.count or self.problem else "")
+        return NotCovered(text, tuple(self.unaware))
 
 
 @attrs.define(eq=False, repr=False)
@@ -58,40 +100,76 @@ class Cancellation:
             )
         if ids is not None and not ids:
             return 0
+        call = _Call(name)
+        await self._cancel(call, ids)
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                while True:
+                    count = call.count
+                    version = (await self._jobs.declared(name)).version
+                    await self._spread(call, version, readiness, scan)
+                    while call.unseen and call.count == count:
+                        await self._poll(call)
+                    if call.count == count:
+                        break
+        except TimeoutError:
+            raise call.timeout_error()
+        if ids is not None:
+            await self._tell_keepers(name, version)
+        return call.count
+
+    async def _cancel(self, call: _Call, ids: Ids) -> None:
+        """Cancel the jobs that this node has, and note the IDs that it must wait for."""
+        name = call.name
+        declared = await self._jobs.declared(name)
+        unseen = []
+        if ids is not None and declared.has_publishers:
+            # First, so that a job that arrives meanwhile is selected now or in the next round.
+            unseen = await self._jobs.unseen(name, ids)
+            if call.unseen:  # an ID that has become ambiguous must not abort the call
+                still_unseen = set(unseen)
+                ids = [each for each in ids if each not in still_unseen]
         # A job can fail at any time until its slice is canceled.
         among = [declared.pending, declared.failed, *(each.failed for each in declared.ledgers)]
-        count = 0
         for stream, seqs in (await self._jobs.select(name, ids, among)).items():
             for ranges in _slices(seqs):
                 declared = await self._jobs.declared(name)
                 selected = declared.owed(stream, ranges) if ids is None else ranges
-                count += self._cancel_slice(declared, stream, selected)
+                call.count += self._cancel_slice(declared, stream, selected)
                 await asyncio.sleep(0)
-        version = (await self._jobs.declared(name)).version
-        unaware: list[NodeId] = []
-        problem = "its store has not written that yet"
-        try:
-            async with asyncio.timeout(TIMEOUT_S):
-                await self._save()
-                # A node that has just started would conclude that no replica runs.
-                while self._may_miss_replicas(await self._jobs.declared(name)) and readiness():
-                    problem = f"it is not ready ({'; '.join(readiness())})"
-                    await asyncio.sleep(POLL_INTERVAL_S)
-                scan()
-                while unaware := self._unaware(await self._jobs.declared(name), version):
-                    names = ", ".join(each.name for each in unaware)
-                    problem = f"it has not been able to tell {names} yet"
-                    await self._prompt(await self._jobs.declared(name), unaware)
-                    await asyncio.sleep(POLL_INTERVAL_S)
-        except TimeoutError:
-            raise NotCovered(
-                f"jobs of group {name!r} are canceled on this node ({count:,} by this call), but "
-                f"may still run, because {problem}; it keeps trying",
-                tuple(unaware),
-            )
-        if ids is not None:
-            await self._tell_keepers(name, version)
-        return count
+        call.unseen = unseen
+
+    async def _poll(self, call: _Call) -> None:
+        """Pause, and then cancel the jobs that have arrived."""
+        pause_s = POLL_INTERVAL_S * max(1, len(call.unseen) / POLLED_IDS)
+        await asyncio.sleep(min(pause_s, MAX_POLL_INTERVAL_S))
+        if call.unseen:
+            await self._cancel(call, call.unseen)
+
+    async def _spread(
+        self,
+        call: _Call,
+        version: int,
+        readiness: Callable[[], Sequence[str]],
+        scan: Callable[[], None],
+    ) -> None:
+        """Wait until a version of the record is on disk, and the others know of it."""
+        name = call.name
+        call.problem = "its store has not written that yet"
+        await self._save()
+        # A node that has just started would conclude that no replica runs.
+        while self._may_miss_replicas(await self._jobs.declared(name)) and readiness():
+            call.problem = f"it is not ready ({'; '.join(readiness())})"
+            await self._poll(call)
+        scan()
+        while unaware := self._unaware(await self._jobs.declared(name), version):
+            names = ", ".join(each.name for each in unaware)
+            call.problem = f"it has not been able to tell {names} yet"
+            call.unaware = unaware
+            await self._prompt(await self._jobs.declared(name), unaware)
+            await self._poll(call)
+        call.problem = ""
+        call.unaware = ()
 
     async def _tell_keepers(self, name: str, version: int) -> None:
         """Another running keeper may list the jobs as failed, and could retry them."""

@@ -11,7 +11,7 @@ from plumtree_quic import wire
 from plumtree_quic.api.failed import JobInfo
 from plumtree_quic.api.message import Message
 from plumtree_quic.errors import ConfigError, MessageTooLarge, NotAllowed, WireError, quote
-from plumtree_quic.ids import MessageId, member_key, split_message_id
+from plumtree_quic.ids import MessageId, NodeId, member_key, split_message_id
 from plumtree_quic.messages.builtin_names import subject_of
 from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Range
@@ -115,6 +115,23 @@ class Jobs:
                 await asyncio.sleep(0)
         await self.group(name)  # it may have been forgotten meanwhile
         return selected
+
+    async def unseen(self, name: str, ids: Iterable[MessageId | str]) -> list[MessageId | str]:
+        """Return the IDs that a declared group can neither select nor tell to be finished."""
+        jobs = await self.group(name)
+        streams = jobs.streams()
+        by_prefix = self._by_prefix(streams)
+        nameless = [each for each in streams if self._indexer.reader.origin_of(each) is None]
+        unseen = []
+        for count, job_id in enumerate(ids, 1):
+            prefix, seq = split_message_id(job_id)
+            if prefix not in by_prefix:
+                by_prefix[prefix] = _matching(prefix, nameless)
+            if not jobs.is_accounted_for(by_prefix[prefix], seq):
+                unseen.append(job_id)
+            if not count % SLICE_IDS:
+                await asyncio.sleep(0)
+        return unseen
 
     def _by_prefix(self, streams: Iterable[Process]) -> dict[str, list[Process]]:
         """Publishers with different identities can have the same name."""
@@ -241,6 +258,16 @@ class Jobs:
                     batch = {}
                     size = 0
         yield batch.values()
+
+
+def _matching(prefix: str, streams: Iterable[Process]) -> list[Process]:
+    """Return the streams that can have these IDs, although their publishers' names are forgotten.
+
+    A record keeps only a hash of the node ID, so a short name is matched by its epoch alone.
+    """
+    origin, _, epoch = prefix.rpartition("/")
+    key = member_key(NodeId(origin)) if "/" in origin else None
+    return [each for each in streams if each[1] == int(epoch) and key in (None, each[0])]
 
 
 def _pending_ids(sets: Sequence[PendingJobs]) -> dict[str, object]:

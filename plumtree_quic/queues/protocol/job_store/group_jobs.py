@@ -46,6 +46,14 @@ class GroupJobs:
         known += [sets for each in self.ledgers for sets in (each.done, each.pending)]
         return {stream for each in known for stream in each}
 
+    def is_accounted_for(self, streams: Sequence[Process], seq: int) -> bool:
+        """Whether an ID that fits these streams names one declared job, or needs no call in any."""
+        if (declared := self.declared) is None or not streams:
+            return False
+        if any(declared.count_jobs(each, (seq, seq)) for each in streams):
+            return len(streams) == 1
+        return all(_needs_no_call(declared, each, [(seq, seq)]) for each in streams)
+
     def has_topic(self, topic: str) -> bool:
         """Whether a retry on this topic would be kept for the group."""
         if self.declared is not None and self.declared.topics.find(topic):
@@ -68,6 +76,19 @@ class GroupJobs:
             self.declared.clear_failed(stream, listed, is_retried=is_retried)
         for ledger in self.ledgers:
             ledger.clear_failed(stream, ranges)
+
+
+def _needs_no_call(declared: DeclaredGroup, stream: Process, span: Sequence[Range]) -> bool:
+    """Whether a message that is no declared job here has finished, or is on another topic."""
+    if any(each.pending.inside(stream, span) for each in declared.ledgers):
+        return False  # it is an extra copy, which cannot be canceled
+    # The ledgers also follow the other publishers, and the jobs that this keeper has refused.
+    return bool(declared.seen.inside(stream, span)) or any(
+        each.done.inside(stream, span)
+        and not each.dropped.inside(stream, span)
+        and all(map(each.topics.find, declared.declaration.topics))
+        for each in declared.ledgers
+    )
 
 
 def _union(sets: Iterable[SeqSets[Process]]) -> SeqSets[Process]:
