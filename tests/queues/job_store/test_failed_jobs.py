@@ -372,20 +372,20 @@ async def test_given_up_jobs_never_block_and_each_is_listed_or_reported(batch):
     ("limits", "padding"), [({"max_messages": 20}, 0), ({"max_bytes": 4 * 21 * LARGE}, LARGE)]
 )
 @virtual
-async def test_failed_jobs_are_evicted_before_older_pending_ones(limits, padding):
+async def test_failed_jobs_are_evicted_before_fewer_and_older_pending_ones(limits, padding):
     async with failing() as shop:
         await shop.begin(config=limited(**limits))
         mail = Worker(shop.node("mail#1"), "mails", group="mail")
         await mail.node.start()
         await asyncio.sleep(5)
         await mail.stop()
-        await shop.publish(10, topic="mails", padding=padding)
-        await shop.fail(10, padding=padding)
-        await shop.publish(6, topic="mails", padding=padding)
+        await shop.publish(4, topic="mails", padding=padding)
+        await shop.fail(16, padding=padding)
+        await shop.publish(5, topic="mails", padding=padding)
         await asyncio.sleep(300)
-        assert await listed(shop.web) == [16, 17, 18, 19]
-        assert len(await shop.web.pending("mail")) == 16
-        assert shop.losses == {"kept_dropped": 6}
+        assert await listed(shop.web) == list(range(9, 20))
+        assert len(await shop.web.pending("mail")) == 9
+        assert shop.losses == {"kept_dropped": 5}
 
 
 @pytest.mark.parametrize("has_worker", [True, False])
