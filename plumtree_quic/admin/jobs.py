@@ -22,17 +22,26 @@ from plumtree_quic.client.protocol.jobs import (
 from plumtree_quic.concurrency.threads import DaemonThreadPool
 from plumtree_quic.errors import ConfigError, MessageTooLarge
 from plumtree_quic.node.node import Node, runtime_of
+lazy from plumtree_quic.admin.referral import referral
 
 _OWNER_THREADS = 4
 
 
-async def own_pages(node: Node, fields: dict[str, Any]) -> AsyncIterator[Page]:
+async def _own_pages(node: Node, fields: dict[str, Any]) -> AsyncIterator[Page]:
     """Yield this node's pending or failed jobs."""
     list_jobs = node.pending if fields["op"] == "pending" else node.failed
     jobs = await list_jobs(fields.get("group", ""), limit=fields.get("limit"))
     for page in _pages(jobs, fields):
         yield page
         await asyncio.sleep(0)
+
+
+async def list_own(node: Node, fields: dict[str, Any]) -> AsyncIterator[dict[str, Any]]:
+    """Yield the control socket's results. Older commands expect "jobs" in each of them."""
+    async for page in _own_pages(node, fields):
+        yield {"jobs": page}
+    if text := referral(node, fields["group"]):
+        yield {"jobs": [], "referral": text}
 
 
 async def read_own(node: Node, fields: dict[str, Any], payload: bytes) -> AsyncIterator[list[Any]]:
@@ -107,7 +116,7 @@ class FailedJobCalls:
         if self._is_shared(fields):
             return {}, await self._in_thread(partial(self._list_all, fields), is_owner=is_owner)
         async with contextlib.nullcontext() if is_owner else self._guest_lock:
-            return {}, _body([_line(page) async for page in own_pages(self._node, fields)])
+            return {}, _body([_line(page) async for page in _own_pages(self._node, fields)])
 
     async def read(self, _number: int, fields: dict[str, Any], payload: bytes) -> ClientFrame:
         """Serve "read_jobs"."""

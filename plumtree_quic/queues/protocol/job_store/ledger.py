@@ -93,6 +93,7 @@ class Ledger:
             may then never have had its turn, so the group has not dropped its further topics.
         identities: those of the replicas that this process has seen.
         has_had_jobs: whether this node may know of any job of the group.
+        has_had_own_jobs: whether this process has published or taken over any job of the group.
         has_unsaved_failures: whether a crash would turn failed jobs into pending ones.
         is_loaded: whether it includes the messages that were retained before it was opened.
         is_changed: whether it differs from its stored copy.
@@ -127,6 +128,7 @@ class Ledger:
     is_rolling_out: bool = False
     identities: set[NodeId] = attrs.field(factory=set)
     has_had_jobs: bool = False
+    has_had_own_jobs: bool = False
     has_unsaved_failures: bool = False
     is_loaded: bool = False
     is_changed: bool = True
@@ -222,6 +224,7 @@ class Ledger:
                 self.pending.add(stream, self.done[stream].missing(*span))
                 self.touched.add(stream, self.done[stream].within(*span))
                 self.has_had_jobs = True
+                self.has_had_own_jobs |= self.host.is_own(stream)
             self.is_changed = True
 
     def skip_earlier(self, index: TopicIndex) -> None:
