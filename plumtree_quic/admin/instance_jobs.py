@@ -32,10 +32,15 @@ from plumtree_quic.instance_dirs import MARKER_FILE
 _CHANGE_TIMEOUT_S = 3_600.0
 
 
-def _list_jobs(path: Path, op: str, group: str, limit: int | None) -> list[JobInfo]:
+def _list_jobs(path: Path, op: str, group: str, limit: int | None) -> tuple[list[JobInfo], str]:
+    """Return an instance's jobs, and its referral or ""."""
     request = {"op": op, "group": group, "limit": limit, "times": True}
-    pages = stream_results(path, request, timeout_s=RESPONSE_TIMEOUT_S)
-    return [job for page in pages for job in unpack_page(page["jobs"], JobInfo)]
+    jobs = []
+    referral = ""
+    for page in stream_results(path, request, timeout_s=RESPONSE_TIMEOUT_S):
+        jobs += unpack_page(page["jobs"], JobInfo)
+        referral = page.get("referral", referral)
+    return jobs, referral
 
 
 def _texts(job: JobInfo) -> tuple[str, str]:
@@ -50,6 +55,7 @@ class InstanceJobs:
         jobs: by state directory, for each running instance that knows the group.
         errors: by state directory, for each running instance that could not be asked or changed.
         stopped: the directories of instances that are not running, but may have jobs.
+        referral: where to ask instead, unless one of the instances is the right one to ask.
         counts: by state directory, how many jobs `change` has retried, discarded or canceled.
     """
 
@@ -57,6 +63,7 @@ class InstanceJobs:
     jobs: dict[Path, list[JobInfo]] = attrs.field(factory=dict)
     errors: dict[Path, PlumtreeError] = attrs.field(factory=dict)
     stopped: list[Path] = attrs.field(factory=list)
+    referral: str = ""
     counts: dict[Path, int] = attrs.field(factory=dict)
 
     @classmethod
@@ -79,7 +86,9 @@ class InstanceJobs:
         }
         if not survey.answers:
             raise next(iter((errors or survey.errors).values()))
-        return cls(group, survey.answers, errors, survey.stopped)
+        jobs = {directory: listed for directory, (listed, _) in survey.answers.items()}
+        referrals = [referral for _, referral in survey.answers.values()]
+        return cls(group, jobs, errors, survey.stopped, referrals[0] if all(referrals) else "")
 
     def read(self, directory: Path, ids: Iterable[MessageId | str]) -> list[Message]:
         """Return the contents of one instance's jobs. See `Node.read_jobs`."""
@@ -130,11 +139,11 @@ class InstanceJobs:
     def _has_any(self, directory: Path, ids: Sequence[str] | None) -> bool:
         path = directory / SOCKET_NAME
         if ids is None:
-            return bool(_list_jobs(path, "pending", self.group, 1))
-        jobs = (
-            job for op in ("pending", "failed") for job in _list_jobs(path, op, self.group, None)
+            return bool(_list_jobs(path, "pending", self.group, 1)[0])
+        lists = (_list_jobs(path, op, self.group, None)[0] for op in ("pending", "failed"))
+        return not set(ids).isdisjoint(
+            text for jobs in lists for job in jobs for text in _texts(job)
         )
-        return not set(ids).isdisjoint(text for job in jobs for text in _texts(job))
 
     def _send(self, directory: Path, op: str, ids: Sequence[str] | None) -> None:
         payload = b"" if ids is None else pack_ids(ids)

@@ -45,7 +45,8 @@ def failed(
     only: each lists all jobs, and a retry on two of them can run a job twice.
 
     Exits with 1 if the group or an ID is unknown, in which case nothing is changed, if an
-    instance does not respond, or if a job cannot be read or retried.
+    instance does not respond, if a job cannot be read or retried, or if the list is empty on a node
+    that is the wrong one to ask.
     """
     check_group_name(group)
     if retry and discard:

@@ -63,6 +63,7 @@ def change_jobs(
     needs_list = state == "failed" and not is_all
     try:
         result = InstanceJobs.fetch(state_dir, group, None if needs_list else 0, op)
+        _print_referral(result)
         result.change(op, None if is_all else ids)
     except ConfigError as error:
         raise PlumtreeError(str(error))  # not a usage error
@@ -102,6 +103,9 @@ def list_jobs(
         result = InstanceJobs.fetch(state_dir, group, limit, state)
     except ConfigError as error:
         raise PlumtreeError(str(error))  # not a usage error
+    if result.referral and not any(result.jobs.values()):
+        _report_problems(result)
+        raise PlumtreeError(f"no {state} jobs are listed here, because {escape(result.referral)}")
     now = time.time()
     unreadable_count = 0
     for directory, jobs in result.jobs.items():
@@ -115,6 +119,7 @@ def list_jobs(
     for directory, jobs in result.jobs.items():
         place = f" in {escape(str(directory))}" if len(result.jobs) > 1 else ""
         click.echo(f"{state} jobs of group {group!r} listed{place}: {len(jobs):,}", err=True)
+    _print_referral(result)
     _report_problems(result)
     if unreadable_count:
         raise PlumtreeError(f"jobs that cannot be read: {unreadable_count:,}; their lines say why")
@@ -162,6 +167,11 @@ def _text(row: dict[str, Any], content: Message | str | None) -> str:
         headers = escape(json.dumps(row["headers"], ensure_ascii=False))
         return f"{text} headers {headers} payload {escape_payload(content.payload)}"
     return text if content is None else f"{text} not shown: {escape(content)}"
+
+
+def _print_referral(result: InstanceJobs) -> None:
+    if result.referral:
+        click.echo(f"warning: jobs can be missing, because {escape(result.referral)}", err=True)
 
 
 def _report_problems(result: InstanceJobs) -> None:

@@ -41,9 +41,9 @@ def pending(
     Publishers keep the jobs, so run this on each publisher's host. It covers all running instances
     that share the state directory. If the group's keepers declare publishers, run it on one keeper.
 
-    Exits with 1 if the group is unknown, an instance does not respond, or a job cannot be read. So
-    it does if, within 30 s, a keeper has not received a job, or a cancellation has not reached the
-    workers or the other keepers.
+    Exits with 1 if the group is unknown, an instance does not respond, a job cannot be read, or the
+    list is empty on a node that is the wrong one to ask. --cancel also exits with 1 if, within
+    30 s, a keeper has not received a job, or the workers or other keepers have not been told.
     """
     check_group_name(group)
     if not cancel:
