@@ -32,7 +32,7 @@ def failed(
 
     Prints the ID, topic and age of each job, oldest first. To learn why one has failed, search the
     logs of the workers, the publisher and any named keepers for its ID. Unless the group is
-    declared with keep_for, failed jobs expire, and are the first to be evicted from a full outbox.
+    declared with keep_for, failed jobs expire, and can be evicted from a full outbox.
     If a job was dead-lettered, retry it or replay its letter, never both.
 
     --retry and --discard need --all or IDs. With '-' as the ID, the command reads the first word of

@@ -57,20 +57,22 @@ class _Call:
 
     def timeout_error(self) -> NotCovered:
         """Return the error that says what remains to be done."""
-        text = (
-            f"jobs of group {self.name!r} are canceled on this node ({self.count:,} by this call)"
-        )
-        if self.problem:
-            text += f", but may still run, because {self.problem}; it keeps trying"
+        parts = []
         if unseen := list(dict.fromkeys(map(str, self.unseen))):
-            more = len(unseen) - MAX_NAMED_IDS
-            ids = " ".join(unseen[:MAX_NAMED_IDS]) + (f" and {more:,} more" if more > 0 else "")
-            text = (
-                f"{len(unseen):,} IDs were not canceled, because this keeper has no such job of "
-                f"group {self.name!r}, and no record that it has finished; check them, or repeat "
-                f"the call on another keeper: {ids}"
-            ) + (f"; the other {text}" if self.count or self.problem else "")
-        return NotCovered(text, tuple(self.unaware))
+            ids = " ".join(unseen[:MAX_NAMED_IDS])
+            if len(unseen) > MAX_NAMED_IDS:
+                ids += f" and {len(unseen) - MAX_NAMED_IDS:,} more"
+            parts.append(
+                f"cannot cancel {ids}: this keeper has neither received them as jobs of group "
+                f"{self.name!r} nor seen them finish; check the IDs, or try another keeper"
+            )
+        if self.count or self.problem:
+            jobs = "the other jobs" if unseen else f"jobs of group {self.name!r}"
+            canceled = f"{jobs} are canceled on this node ({self.count:,} by this call)"
+            if self.problem:
+                canceled += f", but may still run, because {self.problem}; it keeps trying"
+            parts.append(canceled)
+        return NotCovered("; ".join(parts), tuple(self.unaware))
 
 
 @attrs.define(eq=False, repr=False)

@@ -140,6 +140,22 @@ async def test_extra_copies_for_an_abandoned_group_make_room_first():
         assert outbox_jobs(archive) == OUTBOX_JOBS
 
 
+@virtual
+async def test_jobs_that_a_full_keeper_refuses_make_room_first():
+    async with services() as net:
+        keeper = await net.start("keeper", store=MemoryStore(messages_max=10))
+        keeper.keep_for(
+            "scanner", topics="scanner", replicas="/node/scanner", publishers="/node/web"
+        )
+        web = await net.start()
+        await fail(net, web, 5)
+        await abandon(net, "scanner", keepers="/node/keeper")
+        await flood(web, "scanner")
+        assert await numbers(web, "billing", "failed") == list(range(5))
+        assert await numbers(keeper, "scanner") == list(range(10))
+        assert outbox_jobs(web) == OUTBOX_JOBS
+
+
 @pytest.mark.parametrize(("absent_s", "counts"), [(60, [0, 15]), (ABANDONED_S, [5, 10])])
 @virtual
 async def test_working_group_takes_room_from_an_abandoned_one_but_not_from_a_deploy(

@@ -187,7 +187,7 @@ async def test_id_that_fits_two_publishers_needs_the_full_node_id():
         await vault.open("web#1", store=None)
         genuine = (await vault.confirm(1, copies=1)).id
         twin = MessageId(NodeId(genuine.origin.replace("/node/", "/eu/")), genuine.epoch, 1)
-        with pytest.raises(NotCovered, match="not canceled"):
+        with pytest.raises(NotCovered, match="cannot cancel"):
             await keeper.cancel_pending("g", [twin])
         # Now the keeper has a job of that publisher too.
         archive = keeper._job_store("g").indexer.reader

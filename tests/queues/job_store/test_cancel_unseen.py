@@ -58,9 +58,9 @@ async def test_known_jobs_are_canceled_first_and_the_error_names_the_rest():
         await vault.confirm(2)
         await asyncio.sleep(1)
         gate.set()
-        with pytest.raises(NotCovered, match=r"^2 IDs were not canceled.*2 by this call") as raised:
+        with pytest.raises(NotCovered, match="2 by this call") as raised:
             await call
-        assert f": {' '.join(unseen)};" in str(raised.value)
+        assert f"cannot cancel {' '.join(unseen)}:" in str(raised.value)
         assert (raised.value.missing, vault.calls) == ((), [0, 1, 4])
 
 
@@ -73,7 +73,9 @@ async def test_job_that_arrives_is_canceled_while_a_keeper_cannot_be_told():
         vault.kill("c")
         call = await start_canceling(vault.keepers["a"], [known, later(known), later(known, 2)])
         await vault.confirm(1)
-        with pytest.raises(NotCovered, match=rf"{later(known, 2)};.*2 by this call.*keeper#c"):
+        with pytest.raises(
+            NotCovered, match=rf"cancel {later(known, 2)}:.*2 by this call.*keeper#c"
+        ):
             await call
         assert vault.counts("pending") == [0, 0]
 
@@ -83,7 +85,7 @@ async def test_error_names_a_limited_number_of_ids():
     async with cluster(0) as net:
         vault = await Vault(net).open_all("a")
         ids = [f"gone/1/{seq}" for seq in range(1, 3_001)]
-        with pytest.raises(NotCovered, match=r"^3,000 IDs .* gone/1/100 and 2,900 more$"):
+        with pytest.raises(NotCovered, match="gone/1/100 and 2,900 more:"):
             await vault.keepers["a"].cancel_pending("g", ids + ids)
 
 
@@ -120,7 +122,7 @@ async def test_finished_jobs_of_a_forgotten_publisher_are_skipped(has_disk):
             patch.setattr(type(reader), "origin_of", lambda *_: None)
             assert await keeper.cancel_pending("g", [finished, str(finished)]) == 0
             stranger = unique_text(finished).replace("/web", "/other")
-            with pytest.raises(NotCovered, match=r"^2 IDs"):
+            with pytest.raises(NotCovered, match=r"/other#1/.* web#1/"):
                 await keeper.cancel_pending("g", [stranger, f"web#1/{stream[1]}/4"])
 
 
