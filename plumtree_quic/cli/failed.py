@@ -32,19 +32,21 @@ def failed(
 
     Prints the ID, topic and age of each job, oldest first. To learn why one has failed, search the
     logs of the workers, the publisher and any named keepers for its ID. Unless the group is
-    declared with keep_for, failed jobs expire, and are the first to be evicted from a full outbox.
+    declared with keep_for, failed jobs expire, and can be evicted from a full outbox.
     If a job was dead-lettered, retry it or replay its letter, never both.
 
     --retry and --discard need --all or IDs. With '-' as the ID, the command reads the first word of
-    each line of stdin. Only the node's own user and root may use them, or --payloads. On a named
-    keeper, --retry --all leaves out the jobs of a revoked or denied publisher.
+    each line of stdin, and refuses a line with several IDs. Only the node's own user and root may
+    use them, or --payloads. On a named keeper, --retry --all leaves out the jobs of a revoked or
+    denied publisher.
 
     Publishers keep the jobs, so run this on each publisher's host. It covers all running instances
     that share the state directory. If the group's keepers declare publishers, run it on one keeper
     only: each lists all jobs, and a retry on two of them can run a job twice.
 
     Exits with 1 if the group or an ID is unknown, in which case nothing is changed, if an
-    instance does not respond, or if a job cannot be read or retried.
+    instance does not respond, if a job cannot be read or retried, or if the list is empty on a node
+    that is the wrong one to ask.
     """
     check_group_name(group)
     if retry and discard:

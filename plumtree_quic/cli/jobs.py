@@ -3,6 +3,7 @@
 import base64
 import io
 import json
+import re
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -17,7 +18,14 @@ from plumtree_quic.api.message import Message
 from plumtree_quic.cli.control import escape_payload
 from plumtree_quic.cli.lines import read_lines
 from plumtree_quic.client.protocol.jobs import READ_SIZE, pack_ids
-from plumtree_quic.errors import ConfigError, MessageTooLarge, NotAllowed, PlumtreeError, escape
+from plumtree_quic.errors import (
+    ConfigError,
+    MessageTooLarge,
+    NotAllowed,
+    PlumtreeError,
+    escape,
+    quote,
+)
 from plumtree_quic.observe.expiry import format_remaining
 
 limit_option = click.option(
@@ -34,6 +42,12 @@ json_option = click.option(
 )
 _VERBS = {"retry_failed": "retried", "discard_failed": "discarded", "cancel_pending": "canceled"}
 _GONE = "it has finished meanwhile"
+# The end of an ID. Its epoch is a Unix time in milliseconds, which tells it from a date.
+_ID_END = r"/\d{10,}/\d+"
+_ANY_ID = re.compile(_ID_END)
+# After the ID in a line of the list. Its headers and payload can mention other jobs.
+_LIST_COLUMNS = re.compile(r"\[.*?\] age ")
+_LISTED_ID = re.compile(rf"{_ID_END} \[[^]]{{0,255}}\] age ")
 
 
 def change_jobs(
@@ -49,6 +63,7 @@ def change_jobs(
     needs_list = state == "failed" and not is_all
     try:
         result = InstanceJobs.fetch(state_dir, group, None if needs_list else 0, op)
+        _print_referral(result)
         result.change(op, None if is_all else ids)
     except ConfigError as error:
         raise PlumtreeError(str(error))  # not a usage error
@@ -65,9 +80,19 @@ def change_jobs(
 
 
 def _read_ids() -> list[str]:
-    """Return the first word of each line of stdin."""
+    """Return the first word of each line of stdin. Raises ConfigError if a line has more IDs."""
     cast(io.TextIOWrapper, sys.stdin).reconfigure(encoding="utf-8-sig", newline=None)
-    return [line.split(maxsplit=1)[0] for line in read_lines(sys.stdin) if line.strip()]
+    ids = []
+    for number, line in enumerate(read_lines(sys.stdin), 1):
+        words = line.split(maxsplit=1)
+        rest = "".join(words[1:])
+        if (_LISTED_ID if _LIST_COLUMNS.match(rest) else _ANY_ID).search(rest):
+            raise ConfigError(
+                f"line {number:,} of stdin has more IDs after {quote(words[0])}; put each ID on "
+                "its own line; nothing was changed"
+            )
+        ids += words[:1]
+    return ids
 
 
 def list_jobs(
@@ -78,6 +103,9 @@ def list_jobs(
         result = InstanceJobs.fetch(state_dir, group, limit, state)
     except ConfigError as error:
         raise PlumtreeError(str(error))  # not a usage error
+    if result.referral and not any(result.jobs.values()):
+        _report_problems(result)
+        raise PlumtreeError(f"no {state} jobs are listed here, because {escape(result.referral)}")
     now = time.time()
     unreadable_count = 0
     for directory, jobs in result.jobs.items():
@@ -91,6 +119,7 @@ def list_jobs(
     for directory, jobs in result.jobs.items():
         place = f" in {escape(str(directory))}" if len(result.jobs) > 1 else ""
         click.echo(f"{state} jobs of group {group!r} listed{place}: {len(jobs):,}", err=True)
+    _print_referral(result)
     _report_problems(result)
     if unreadable_count:
         raise PlumtreeError(f"jobs that cannot be read: {unreadable_count:,}; their lines say why")
@@ -138,6 +167,11 @@ def _text(row: dict[str, Any], content: Message | str | None) -> str:
         headers = escape(json.dumps(row["headers"], ensure_ascii=False))
         return f"{text} headers {headers} payload {escape_payload(content.payload)}"
     return text if content is None else f"{text} not shown: {escape(content)}"
+
+
+def _print_referral(result: InstanceJobs) -> None:
+    if result.referral:
+        click.echo(f"warning: jobs can be missing, because {escape(result.referral)}", err=True)
 
 
 def _report_problems(result: InstanceJobs) -> None:
