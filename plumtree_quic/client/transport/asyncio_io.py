@@ -9,6 +9,7 @@ from typing import Any
 
 from plumtree_quic.client.protocol.session import Session, WaiterSet
 from plumtree_quic.client.transport.client_io import ClientIO
+from plumtree_quic.concurrency.loop_thread import wait_for
 from plumtree_quic.concurrency.tasks import spawn
 
 
@@ -41,6 +42,10 @@ class AsyncioIO(ClientIO):
             waiters.pop(wake, None)
             if timer is not None:
                 timer.cancel()
+
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run `coroutine` on the event loop, and block this thread until it completes."""
+        return wait_for(self.loop, coroutine)
 
     def execute(self, start: Callable[[], Coroutine[Any, Any, None]]) -> Awaitable[None]:
         """Run the coroutine returned by `start` in a new task."""

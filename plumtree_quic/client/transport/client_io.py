@@ -52,6 +52,10 @@ class ClientIO(ABC):
         """Wait until woken through `waiters`, or until `deadline`. May wake up spuriously."""
 
     @abstractmethod
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Block this thread until `coroutine` completes."""
+
+    @abstractmethod
     def execute(self, start: Callable[[], Coroutine[Any, Any, None]]) -> Awaitable[None]:
         """Call `start` now, and run its coroutine even if the result is never awaited."""
 
