@@ -8,6 +8,7 @@ from typing import Self
 import attrs
 
 from plumtree_quic import structs
+from plumtree_quic.api.dead_letters import REPLAY_PREFIX
 from plumtree_quic.api.work import IDENTITY_PATH, check_group_name
 from plumtree_quic.config.arguments import check_count, check_topic, invalid_argument
 from plumtree_quic.errors import ConfigError, NotSent
@@ -71,13 +72,19 @@ class Job:
             return
         if not isinstance(self.headers, Mapping):
             raise invalid_argument("headers", self.headers, "a mapping of strings")
-        if (text := self.headers.get(DUE_HEADER)) is None:
-            return
-        # A worker may pass on the headers of a delayed job, whose time has then passed.
-        due_ms = due_ms_of(self.headers) if isinstance(text, str) else 0
-        if not _MIN_DUE_MS <= due_ms <= 1000 * time.time():
-            raise ConfigError(f"the header {DUE_HEADER!r} is reserved; pass delay or at instead")
-        self.headers = {name: each for name, each in self.headers.items() if name != DUE_HEADER}
+        # A worker may pass on the headers of its own job, whose due time has then passed.
+        if (text := self.headers.get(DUE_HEADER)) is not None:
+            due_ms = due_ms_of(self.headers) if isinstance(text, str) else 0
+            if not _MIN_DUE_MS <= due_ms <= 1000 * time.time():
+                raise ConfigError(
+                    f"the header {DUE_HEADER!r} is reserved; pass delay or at instead"
+                )
+        self.headers = {name: each for name, each in self.headers.items() if _is_inherited(name)}
+
+
+def _is_inherited(header: object) -> bool:
+    """A new job is neither delayed nor a retry because the job that enqueued it was."""
+    return header != DUE_HEADER and not str(header).startswith(REPLAY_PREFIX)
 
 
 def not_sent(route: Route, reason: object) -> NotSent:

@@ -20,12 +20,13 @@ from plumtree_quic import (
 )
 from plumtree_quic.admin import client_sessions, permissions
 from plumtree_quic.admin.control_server import ControlServer
+from plumtree_quic.api.queue_jobs import Job
 from plumtree_quic.client.transport import connection
 from plumtree_quic.messages.delays import DUE_HEADER
 from plumtree_quic.pubsub.receipt import Receipt
 from plumtree_quic.queues.enqueuer import Enqueuer
 from tests.rigs import nodes
-from tests.rigs.clients import output_of, serving
+from tests.rigs.clients import output_of, read, serving
 from tests.rigs.failed_jobs import declaring
 from tests.rigs.other_user import GROUP
 from tests.rigs.waiting import WAIT_S, until
@@ -61,6 +62,22 @@ async def keeper_of(pki, publisher):
     async with keeper:
         await nodes.joined(publisher, keeper)
         yield keeper
+
+
+async def test_replay_headers_are_dropped(pki, node, enqueue):
+    jobs = node.subscribe("orders", own=True)
+    async with keeper_of(pki, node):
+        await enqueue(ORDERS, "job", headers={"replay.id": "7", "replay.group": "h", "shop": "a"})
+    assert (await read(jobs)).headers == {"shop": "a"}
+
+
+async def test_node_drops_the_replay_headers_that_an_older_client_sends(pki, node, tmp_path):
+    job = Job(ORDERS._route, b"1", None, 0)
+    job.headers = {"replay.id": "7", "shop": "a"}
+    jobs = node.subscribe("orders", own=True)
+    async with keeper_of(pki, node), AsyncClient(tmp_path) as client:
+        await client._enqueue(job, WAIT_S)
+    assert (await read(jobs)).headers == {"shop": "a"}
 
 
 async def test_each_outcome_reaches_the_caller(pki, node, enqueue, monkeypatch):

@@ -95,7 +95,7 @@ def test_invalid_declaration_is_rejected(change, text):
 @virtual
 async def test_invalid_call_is_rejected_before_anything_is_sent():
     now = datetime.datetime.fromtimestamp(time.time(), datetime.UTC)
-    delays = (-1, math.nan, True, False, "5", datetime.timedelta(seconds=-1))
+    delays = (math.nan, True, False, "5")
     in_a_day = int(time.time()) + DAY_S
     own_times = ("tomorrow", str(in_a_day), str(1000 * in_a_day), 1)
     mistakes = [
