@@ -49,7 +49,7 @@ async def sender(request, node, tmp_path):
 
 
 async def test_background_tasks_and_def_routes_send_their_jobs_and_messages(node, sender):
-    (mailer,) = (each for each in node.members() if each.node_id != node.id)
+    (mailer,) = (each.node_id for each in node.members() if each.node_id != node.id)
     app = FastAPI()
 
     @app.post("/later")

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import attrs
 
 from plumtree_quic import structs
+from plumtree_quic.api.payloads.class_changes import find_class_change
 from plumtree_quic.api.payloads.corruption import lost_in_json, misread
 from plumtree_quic.api.payloads.iterators import buffered, holds_iterator
 from plumtree_quic.api.payloads.json_formats import JsonFormat, format_for
@@ -52,6 +53,7 @@ class Codec:
         *,
         if_invalid: type[Exception] | None = None,
         prefer_valid: bool = False,
+        keep_classes: bool = False,
     ) -> bytes:
         """Return JSON from which `decode` restores `value`, or else what the library writes.
 
@@ -62,7 +64,17 @@ class Codec:
                 result is returned, because the receiver may have a type of its own.
             prefer_valid: change the library's JSON if that lets `decode` accept it. `if_invalid`
                 implies this.
+            keep_classes: also raise ConfigError if an object would arrive as another class.
         """
+        value, attempt = self._encode(value, if_invalid, prefer_valid=prefer_valid)
+        if keep_classes and (problem := self._find_class_change(value, attempt.received)):
+            raise ConfigError(self._explain(value, problem))
+        return attempt.payload
+
+    def _encode(
+        self, value: object, if_invalid: type[Exception] | None, *, prefer_valid: bool
+    ) -> tuple[object, _Attempt]:
+        """Return the value with its iterators buffered, and the form that is sent."""
         attempts: list[_Attempt] = []
         is_buffered = False
         for dump in self._format.dumps:
@@ -77,16 +89,17 @@ class Codec:
                 problem = "" if attempts else self._explain_dump_error(value, error)
                 break
             if self._kind in UNTYPED_CONTAINERS and isinstance(value, self._kind):
-                return payload
+                return value, _Attempt(payload)
             if attempts and payload == attempts[-1].payload:
                 attempts.append(attempts[-1])
                 continue
             attempt = self._attempt(payload)
             if not attempt.problem and self._is_same(value, attempt.received, is_strict=True):
-                return payload
+                return value, attempt
             if not attempt.problem and self._is_same(value, attempt.received):
-                is_last = dump is self._format.dumps[-1]
-                return payload if is_last else self._omit_lost_fields(value, attempt, dump)
+                if dump is not self._format.dumps[-1]:
+                    payload = self._omit_lost_fields(value, attempt, dump)
+                return value, _Attempt(payload, attempt.received)
             attempts.append(attempt)
         if not attempts:
             raise ConfigError(self._explain(value, problem))
@@ -98,7 +111,7 @@ class Codec:
             )
         if problem := self._find_corruption(value, attempts[0].payload, chosen, is_restored=False):
             raise ConfigError(self._explain(value, problem))
-        return chosen.payload
+        return value, chosen
 
     def decode(self, payload: bytes) -> Any:
         """Return the value in `payload`.
@@ -198,6 +211,23 @@ class Codec:
         except Exception as error:
             return f"checking it raised {type(error).__name__}"
         return ""
+
+    def _find_class_change(self, value: object, received: object) -> str:
+        """Return which object would arrive as another class, and what to do about it, or ""."""
+        if received is None:  # it was not decoded, or this type cannot decode its own JSON
+            return ""
+        try:
+            change = find_class_change([value], [received], self._root)
+        except Exception as error:
+            return f"checking it raised {type(error).__name__}"
+        if change is None:
+            return ""
+        return (
+            f"{self._field(change.path) or 'the value'} would change its class from "
+            f"{change.sent.__name__} to {change.received.__name__}. Declare a union of its "
+            "classes (msgspec Structs with tag=True, or pydantic models with a discriminator), "
+            "use a queue for each class, or convert the object yourself"
+        )
 
     def _explain(self, value: object, problem: str) -> str:
         return f"cannot encode a {type(value).__name__} as {_name_of(self._kind)}: {problem}"
