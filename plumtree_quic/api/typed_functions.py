@@ -5,6 +5,7 @@ import functools
 import inspect
 import re
 import typing
+from annotationlib import Format
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -16,26 +17,28 @@ from plumtree_quic.errors import ConfigError, InvalidPayload, RejectedPayload, m
 
 # An attribute of each wrapper. `functools.wraps` copies it to any decorator around that.
 _DECODES = "_plumtree_quic_decodes"
+_CONTAINER = re.compile(r"\b(?!Annotated|Optional|Union)\w+\[.*?\]")
 
 
 def with_decoding(
+    label: str,
     function: Callable[..., Any],
-    item_parameter: inspect.Parameter | None,
     decode: Callable[[bytes], object],
     encode_result: Callable[[Any], bytes],
 ) -> Callable[[Any], Any]:
-    """Return a function that calls `function` with the value in a `Message` or `Request`."""
+    """Return a function that calls `function` with the value in a `Message` or `Request`.
+
+    Raises ConfigError if `function` requires an argument that neither this nor a decorator passes.
+    """
+    call_with_message = _caller_for(label, function, Message)
+    call_with_request = _caller_for(label, function, Request)
 
     def call(item: Message | Request) -> Any:
         try:
             value = decode(item.payload)
         except InvalidPayload as error:
             raise RejectedPayload(*error.args) from None
-        if item_parameter is None:
-            return function(value)
-        if item_parameter.kind is item_parameter.KEYWORD_ONLY:
-            return function(value, **{item_parameter.name: item})
-        return function(value, item)
+        return (call_with_request if isinstance(item, Request) else call_with_message)(value, item)
 
     def reply(item: Message | Request, result: object) -> bytes:
         if isinstance(result, bytes):
@@ -70,23 +73,85 @@ def with_decoding(
     return typing.cast("Callable[[Any], Any]", wrapper)
 
 
-def read_parameters(
-    label: str, function: Callable[..., Any]
-) -> tuple[inspect.Parameter, inspect.Parameter | None]:
-    """Return the parameter for the value, and any for the item. Raises ConfigError."""
+def value_parameter(label: str, function: Callable[..., Any]) -> inspect.Parameter:
+    """Return the parameter for the decoded value. Raises ConfigError."""
     if any(
         inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each)
         for each in (function, type(function).__call__)
     ):
         raise ConfigError(f"{label} contains `yield`, so calling it does nothing: use `return`")
     try:
-        first, *others = signature_of(function).parameters.values()
+        first, *_ = signature_of(function).parameters.values()
     except ValueError:  # no parameters, or a C function without a signature
         raise wrong_signature(label)
-    required = [each for each in others if _is_required(each)]
-    if first.kind in (first.KEYWORD_ONLY, first.VAR_KEYWORD) or len(required) > 1:
+    if first.kind in (first.KEYWORD_ONLY, first.VAR_KEYWORD):
         raise wrong_signature(label)
-    return first, required[0] if required else None
+    return first
+
+
+def _caller_for(
+    label: str, function: Callable[..., Any], item_class: type
+) -> Callable[[object, object], Any]:
+    """Return a function that calls `function` with a value and, if it takes one, the item.
+
+    A decorator may supply any other parameter, or the item's own.
+    """
+    _, *others = signature_of(function).parameters.values()
+    for parameter in _item_parameters(label, function, others, item_class):
+        is_second = parameter is others[0] and parameter.kind is not parameter.KEYWORD_ONLY
+        if is_second and _accepts(function, None, None):
+            return function
+        if _accepts(function, None, **{parameter.name: None}):
+            name = parameter.name
+            return lambda value, item: function(value, **{name: item})
+    if not _accepts(function, None):
+        raise wrong_signature(label)
+    return lambda value, _item: function(value)
+
+
+def _item_parameters(
+    label: str, function: Callable[..., Any], parameters: list[inspect.Parameter], item_class: type
+) -> list[inspect.Parameter]:
+    """Return the parameters that may get the item, the best first."""
+    required = []
+    optional = []
+    untyped = []
+    for each in parameters:
+        if each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD):
+            continue
+        if each.default is not each.empty:
+            if _admits(function, each, item_class):
+                optional.append(each)
+        elif _admits(function, each, Message, Request):
+            required.append(each)
+        elif each.annotation is each.empty or _admits(function, each, Any, object):
+            untyped.append(each)
+    if len(untyped) > 1 and not (required or optional):
+        raise wrong_signature(label)
+    return required + optional + untyped
+
+
+def _accepts(function: Callable[..., Any], /, *args: object, **kwargs: object) -> bool:
+    """Return whether `function` can be called this way, as its outermost decorator defines it."""
+    try:
+        signature = inspect.signature(
+            function, follow_wrapped=False, annotation_format=Format.FORWARDREF
+        )
+        signature.bind(*args, **kwargs)
+    except TypeError:
+        return False
+    except ValueError:
+        pass  # a decorator in C, such as `functools.cache`
+    return True
+
+
+def _admits(function: Callable[..., Any], parameter: inspect.Parameter, *classes: Any) -> bool:
+    """Return whether a parameter is annotated with one of `classes`, alone or in a union."""
+    with contextlib.suppress(Exception):  # an annotation can be any expression
+        return any(each in classes for each in members_of(resolve(parameter.annotation, function)))
+    # The type is imported only for type checkers, so its name has to do.
+    names = re.findall(r"\w+", _CONTAINER.sub("", str(parameter.annotation)))
+    return any(cls.__name__ in names for cls in classes)
 
 
 def wrong_signature(label: str) -> ConfigError:
@@ -108,17 +173,12 @@ def takes_message(function: Callable[..., Any], kind: object) -> bool:
     """Return whether `function` is `@typed`, or is annotated to take a `Message`, not a `kind`."""
     if getattr(function, _DECODES, False) is True:  # a mock has every attribute
         return True
-    first, _ = read_parameters(f"subscriber {name_of(function)}", function)
+    first = value_parameter(f"subscriber {name_of(function)}", function)
     with contextlib.suppress(NameError, AttributeError, SyntaxError):
         return Message in members_of(resolve(first.annotation, function))
     # The type is imported only for type checkers, so its name has to do.
     has_name = re.compile(r"\bMessage\b").search
     return bool(has_name(str(first.annotation))) and not has_name(str(kind))
-
-
-def _is_required(parameter: inspect.Parameter) -> bool:
-    is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
-    return parameter.default is parameter.empty and not is_variadic
 
 
 def _innermost(function: Any) -> Any:
