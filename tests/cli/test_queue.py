@@ -1,6 +1,7 @@
 """`plumtree-quic queue`, and whether what it prints is enough to use the queues."""
 
 import asyncio
+import importlib
 import runpy
 import shlex
 import sys
@@ -22,6 +23,10 @@ MAIL = Queue("mail/out", str, publishers="api", workers="/ns/shop/sa/mailer", gr
 LOCAL = Queue("thumbnails", bytes, publishers="api", workers="billing", keepers=None)
 ALIAS = CHARGES
 """
+DECLARE = """
+from plumtree_quic import Queue
+QUEUE = Queue("{}", str, publishers="api", workers="w", {})
+"""
 CHARGES_ENTRY = "charges:/node/billing:charges:/node/admin,/node/api"
 
 
@@ -34,10 +39,13 @@ def command(tmp_path, monkeypatch, capsys):
     def call(*words, source=SHOP):
         Path("shop.py").write_text(source)
         capsys.readouterr()
+        importlib.invalidate_caches()
         try:
             status = run(["queue", *words])
         finally:
-            sys.modules.pop("shop", None)
+            for name in [name for name in sys.modules if name.startswith("shop")]:
+                del sys.modules[name]
+            sys.lazy_modules -= {name for name in sys.lazy_modules if name.startswith("shop")}
         output = capsys.readouterr()
         return status, output.out or output.err
 
@@ -54,16 +62,54 @@ def test_settings_are_printed_for_one_identity(command):
 
 
 @pytest.mark.parametrize(
+    "source",
+    [
+        'BY_NAME = {name: Queue(name, str, publishers="api", workers="w") for name in ["mails"]}',
+        "import shop_mails",
+        "lazy from shop_mails import QUEUE as MAILS",
+        "lazy import shop_mails",
+        "lazy import shop_app.mails",
+        "lazy import shop_app.mails\nlazy import shop_app.empty",
+        "lazy from shop_app import mails",
+        "lazy import shop_app.deep.mails",
+        "lazy import shop_cycle",
+        "import shop_cycle",
+    ],
+)
+def test_every_queue_that_the_import_creates_is_seen(command, source):
+    Path("shop_app/deep").mkdir(parents=True)
+    for name in ("shop_mails.py", "shop_app/mails.py", "shop_app/deep/mails.py"):
+        Path(name).write_text(DECLARE.format("mails", ""))
+    Path("shop_app/empty.py").touch()
+    Path("shop_cycle.py").write_text("lazy from shop import QUEUE\nlazy import shop_mails")
+    orders = DECLARE.format("orders", "")
+    Path("policy.toml").write_text(command("policy", "shop", source=orders)[1])
+    status, output = command("settings", "shop", source=orders + source)
+    assert (status, output.count("orders:/node/w"), output.count("mails:/node/w")) == (0, 1, 1)
+    status, output = command("policy", "shop", "--check", "policy.toml", source=orders + source)
+    assert status == 1
+    assert "queue 'mails'" in output
+
+
+def test_optional_imports_of_an_installed_library_are_left_alone(command, tmp_path, monkeypatch):
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages/shop_library.py").write_text("lazy import absent")
+    monkeypatch.syspath_prepend(tmp_path / "site-packages")
+    assert command("settings", "shop", source=SHOP + "import shop_library")[0] == 0
+
+
+@pytest.mark.parametrize(
     ("words", "source", "text"),
     [
         ("settings shop.py", SHOP, "a name like shop"),
         ("policy ../shop", SHOP, "a name like shop"),
         ("policy absent", SHOP, "No module named 'absent'"),
         ("policy shop", "1 / 0", "cannot import 'shop': ZeroDivisionError"),
-        ("policy shop", "", "has no Queue"),
+        ("policy shop", "", "creates no Queue"),
         ("policy shop --check absent.toml", SHOP, "absent.toml"),
         ("settings shop --identity billing", SHOP, "keeps none of the queues"),
-        ("settings shop", SHOP + "del CHARGES, ALIAS, MAIL", "have no keepers"),
+        ("settings shop", DECLARE.format("a", "keepers=None"), "have no keepers"),
+        ("policy shop", SHOP + "lazy from shop_absent import MAILS", "named 'shop_absent'"),
         ("settings shop", SHOP.replace("copies=1", 'keepers="vault"'), "several keepers"),
         ("settings shop", SHOP.replace('"mail")', '"charges")'), "group 'charges' twice"),
     ],
