@@ -5,6 +5,7 @@ headers cited next to them: under include/uapi for Linux, and in the XNU source 
 """
 
 import contextlib
+import datetime
 import errno
 import fcntl
 import os
@@ -14,7 +15,7 @@ import socket
 import struct
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
@@ -256,6 +257,23 @@ SLEEP_CLOCK: int | None = getattr(
 )
 """A monotonic clock that, unlike `time.monotonic`, keeps running during system suspend."""
 
+_real_now: Callable[[datetime.tzinfo], datetime.datetime] | None = None
+
+
+def certificate_time() -> datetime.datetime:
+    """Return the time by which certificates and CRLs are issued and checked, in UTC.
+
+    It stays real in a test's virtual time, because the test's certificates can come from outside.
+    """
+    return (_real_now or datetime.datetime.now)(datetime.UTC)
+
+
+def use_real_clock(now: Callable[[datetime.tzinfo], datetime.datetime] | None) -> None:
+    """Have `certificate_time` call `now` while `datetime.now` is virtual. None undoes this."""
+    global _real_now
+    _real_now = now
+
+
 _F_FULLFSYNC = 51  # bsd/sys/fcntl.h
 _TIMEX = struct.Struct("Illlli")  # struct timex up to `status`; identical on both systems
 _STA_UNSYNC = 0x0040
@@ -422,6 +440,7 @@ EXTRAS = {
     "admin": ("aiohttp>=3.14.4", "prometheus_client>=0.23.1"),
     "cli": ("click>=8.3.3", "rich>=13.9"),
     "sim": ("matplotlib>=3.11.2",),
+    "testing": ("time-machine>=3.6,<4",),
     "tracing": ("opentelemetry-api>=1.30", "opentelemetry-sdk>=1.30"),
     "turbo": ("qh3==2.1.2",),
     "typed": ("msgspec>=0.22",),

@@ -55,6 +55,7 @@ from plumtree_quic.security.pki.credentials import QuicConfig
 from plumtree_quic.security.pki.crl import format_name
 from plumtree_quic.security.private.key_wrap import NO_ML_KEM
 from plumtree_quic.store.contract import MessageStore
+from plumtree_quic.system import certificate_time
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -398,7 +399,7 @@ class NodeStatus(Feature):
 
     def _snapshot(self, *, is_draining: bool) -> NodeSnapshot:
         now = time.monotonic()
-        utc_now = datetime.datetime.now(datetime.UTC)
+        utc_now = certificate_time()
         driver = self._driver_status.snapshot(now)
         partition = self._current_partition()
         clock_skew = self._delivery.clock_skew
@@ -509,7 +510,7 @@ class NodeStatus(Feature):
         }
 
     def _crl_stats(self) -> dict[str, int]:
-        now = datetime.datetime.now(datetime.UTC)
+        now = certificate_time()
         crls = crl_expiries(self._quic.credentials, self._config.health.crl_degraded, now)
         if not crls:
             return {}

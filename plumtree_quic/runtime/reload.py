@@ -3,7 +3,6 @@
 If the new files are invalid, the node reports the error and keeps the previous configuration.
 """
 
-import datetime
 import hashlib
 import logging
 import os
@@ -21,6 +20,7 @@ from plumtree_quic.security.pki.credentials import QuicConfig
 from plumtree_quic.security.policy import Policy, log_warnings
 from plumtree_quic.security.policy_errors import check_denied_identities
 from plumtree_quic.security.policy_file import MAX_POLICY_BYTES
+from plumtree_quic.system import certificate_time
 from plumtree_quic.wire.signed import POLICY_DIGEST_BYTES
 
 logger = logging.getLogger("plumtree_quic")
@@ -118,7 +118,7 @@ class Reloader:
             return f"peers reject this node's signatures: {self._quic.ca_problem}"
         cert = self._quic.credentials.first_to_expire
         not_after = cert.not_valid_after_utc
-        if datetime.datetime.now(datetime.UTC) <= not_after:
+        if certificate_time() <= not_after:
             return ""
         if cert != self._quic.credentials.leaf:  # `ca_problem` follows at the next poll
             subject = cert.subject.rfc4514_string()
@@ -146,7 +146,7 @@ class Reloader:
 
     def poll(self, driver: Driver) -> Iterator[SecurityEvent]:
         """Apply changed files. Report an invalid file once, after it fails two polls in a row."""
-        now = datetime.datetime.now(datetime.UTC)
+        now = certificate_time()
         yield from self._expiry_warnings.poll(self._quic.credentials, now)
         yield from self._check_crls(driver)
         yield from self._apply_policy(driver, is_poll=True)
@@ -239,7 +239,7 @@ class Reloader:
     def _check_crls(self, driver: Driver) -> Iterator[SecurityEvent]:
         """Revalidate peers when a CA or CRL expires, or a CRL is renewed. Report problems once."""
         revocation = self._quic.credentials.revocation
-        stale = revocation.stale_warnings(datetime.datetime.now(datetime.UTC))
+        stale = revocation.stale_warnings(certificate_time())
         unknown_reasons = driver.trust.unknown_status_reasons()
         if stale != self._stale_crls or driver.trust.has_ca_expired():
             self._stale_crls = stale

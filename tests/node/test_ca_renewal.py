@@ -1,7 +1,6 @@
 """Running nodes while a version of their CA begins, replaces another or expires."""
 
 import datetime
-from types import SimpleNamespace
 
 import attrs
 import pytest
@@ -21,12 +20,10 @@ pytestmark = pytest.mark.slow
 
 
 def advance_clock(monkeypatch, module, seconds):
-    class Later(datetime.datetime):
-        @classmethod
-        def now(cls, tz=None):
-            return datetime.datetime.now(tz) + datetime.timedelta(seconds=seconds)
-
-    monkeypatch.setattr(module, "datetime", SimpleNamespace(**vars(datetime) | {"datetime": Later}))
+    ahead = datetime.timedelta(seconds=seconds)
+    monkeypatch.setattr(
+        module, "certificate_time", lambda: datetime.datetime.now(datetime.UTC) + ahead
+    )
 
 
 async def publish_earlier(publisher, subscription):

@@ -1,4 +1,4 @@
-"""Valid and invalid certificates for tests. Shares no code with plumtree_quic."""
+"""Valid and invalid certificates for tests. Shares only its clock with plumtree_quic."""
 
 import datetime
 import functools
@@ -11,6 +11,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import dsa, ec, ed448, ed25519, padding, rsa, x25519
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from plumtree_quic.system import certificate_time
 
 SERVER = ExtendedKeyUsageOID.SERVER_AUTH
 CLIENT = ExtendedKeyUsageOID.CLIENT_AUTH
@@ -31,7 +33,7 @@ KEY_USAGES = (
 
 def utc(*, seconds=0.0, days=0.0):
     """Return the current time plus an offset, without microseconds (X.509 has none)."""
-    now = datetime.datetime.now(datetime.UTC).replace(microsecond=0)
+    now = certificate_time().replace(microsecond=0)
     return now + datetime.timedelta(seconds=seconds, days=days)
 
 

@@ -9,6 +9,7 @@ import time
 import traceback
 
 import pytest
+import time_machine
 
 from plumtree_quic import (
     ConfigError,
@@ -131,16 +132,16 @@ def test_threads_overlap_without_a_start_time(monkeypatch):
     assert run_in_virtual_time(hand_over(), start_time=None) == [1, None]
 
 
-def test_wall_clock_starts_at_start_time_or_else_at_the_real_date(monkeypatch):
+def test_wall_clock_starts_at_start_time_or_else_at_the_real_date():
     async def clocks():
         async with cluster(1) as (node,):
             return time.time(), inside.driver(node).epoch
 
     first = run_in_virtual_time(clocks(), start_time=2e9)
     assert first[0] == pytest.approx(2e9, abs=10)
-    monkeypatch.setattr(time, "time", lambda: 4e9)
-    assert run_in_virtual_time(clocks(), start_time=2e9) == first
-    assert run_in_virtual_time(clocks(), start_time=None)[0] == pytest.approx(4e9, abs=10)
+    with time_machine.travel(4e9, tick=False):
+        assert run_in_virtual_time(clocks(), start_time=2e9) == first
+        assert run_in_virtual_time(clocks(), start_time=None)[0] == pytest.approx(4e9, abs=10)
 
 
 @pytest.mark.parametrize("start_time", ["now", -1.0, float("nan"), float("inf")])
