@@ -5,7 +5,6 @@ in pairs. A class has changed if it has fewer instances after decoding, and anot
 """
 
 import enum
-import functools
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
@@ -93,7 +92,6 @@ def _is_named(cls: type) -> bool:
     return is_record(cls) or issubclass(cls, enum.Enum) or hasattr(cls, "_fields")
 
 
-@functools.lru_cache(maxsize=1_024)
 def _unparameterized(cls: Any) -> Any:
     """pydantic makes `Page[int]` a subclass of `Page`, but both are one class to their users."""
     return getattr(cls, "__pydantic_generic_metadata__", {}).get("origin") or cls
