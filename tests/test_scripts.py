@@ -142,4 +142,4 @@ def test_environment_that_the_user_created_over_ours_is_left_alone(clone):
 @pytest.mark.parametrize("command", ["scripts/demo", "scripts/mkcerts a"])
 def test_first_commands_install_the_extra_for_plots(clone, command):
     assert_runs(clone, command)
-    assert "--editable .[cli,admin,sim,turbo]" in (clone / "calls").read_text()
+    assert "--editable .[cli,admin,sim,testing,turbo]" in (clone / "calls").read_text()
