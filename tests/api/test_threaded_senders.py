@@ -140,6 +140,14 @@ def test_node_that_has_not_started_returns_a_coroutine(pki, send):
         asyncio.run(coroutine)
 
 
+@SENDERS
+async def test_call_from_a_thread_raises_if_its_sender_has_no_loop_yet(pki, send, tmp_path):
+    with pytest.raises((NotSent, NodeClosed), match="not running"):
+        await asyncio.to_thread(send, nodes.node(pki, "a"), 1)
+    with pytest.raises(LocalProtocolError, match="lifespan"):
+        await asyncio.to_thread(send, AsyncClient(tmp_path), 1)
+
+
 RUN = """
 from plumtree_quic import Node, QuicConfig
 from plumtree_quic.security.certs import DevCa

@@ -81,6 +81,24 @@ async def test_keepers_report_the_jobs_that_a_crashed_publisher_lost_in_the_outa
         assert +vault.losses == {reason: 2 * 3}  # each keeper reports them
 
 
+@virtual
+async def test_keeper_that_stops_while_it_asks_about_a_gap_reports_that_once():
+    async with cluster(0, config=CONFIG) as net:
+        vault = await open_vault(net)
+        await stop_keepers(vault)
+        await vault.stop()
+        await vault.publish(3, interval_s=1)
+        net.crash(vault.web)
+        await asyncio.sleep(3 * RETENTION_S)
+        keeper = await vault.keeper("a")
+        while not keeper.stats()["tree_ids_missed"]:
+            await asyncio.sleep(1)
+        assert not vault.losses
+        await vault.keeper("a")
+        await asyncio.sleep(3 * RETENTION_S)
+        assert +vault.losses == {"tree_ids_missed": 3}
+
+
 @pytest.mark.parametrize(("worker_count", "keepers_crash"), [(1, False), (4, False), (4, True)])
 @virtual
 async def test_last_worker_reports_only_the_jobs_that_no_keeper_has(worker_count, keepers_crash):
