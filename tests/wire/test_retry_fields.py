@@ -36,12 +36,29 @@ def test_replica_without_retries_sends_none_of_them():
     assert (fields[12], len(fields), len(fields[24][0])) == (128 | 256, 25, 6)
 
 
+def test_due_times_and_kept_ranges_round_trip():
+    report = Report(
+        epoch=1,
+        receiver_epoch=2,
+        counter=3,
+        view=4,
+        idle=((STREAM, 0),),
+        kept=((STREAM, (2, 9)),),
+        takes_due_times=True,
+        retries=(Retry(STREAM, 5, 0, 1_750_000_000_000),),
+    )
+    fields = msgpack.unpackb(data := pack_report(report))
+    assert (fields[12], fields[15]) == (128 | 8192, [[*STREAM, 0, False, 2, 9]])
+    assert read_report(data) == report
+
+
 @pytest.mark.parametrize(
     ("index", "value"),
     [
         *((25, each) for each in (-1, 1001, None, "1")),
         *((26, [[*STREAM, *each]]) for each in ([0, 1, 0], [1, 0, 0], [1, 1, -1], [1, 1])),
         (26, [ROW] * (MAX_REPORT_RANGES + 1)),
+        (15, [[*STREAM, 0, False, 9, 2]]),
         (24, [[LOAN.key_digest, *STREAM, 5, False, False, -1]]),
     ],
 )
