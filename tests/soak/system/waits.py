@@ -7,6 +7,9 @@ Before the owner was ready, they are those of every replica.
 A job that waits for a retry holds its slot, except for `max_retrying` of them on each replica. It
 gives the slot up when its retry moves, or sleeps with `retry_for`, and then waits like a new job.
 A job that sleeps begins to wait when it is due.
+
+A job that full keepers have refused is not owed once its publisher and the replicas are gone. Rule
+1 lets it be lost, so it may also run late, when a keeper has room.
 """
 
 import itertools
@@ -15,6 +18,7 @@ from math import inf
 
 import attrs
 
+from plumtree_quic.queues.job_store.intake import FULL
 from tests.soak.system.delays import retry_period
 from tests.soak.system.exemptions import Finding, uses
 from tests.soak.system.history import GROUP, WITNESS, Process, Sent
@@ -52,10 +56,18 @@ def check_waits(history):
             freed_at[key] = max(freed_at[key], turn.ended_at)
             if turn.is_repeat or sent not in owed or turn.started_at - since <= MAX_WAIT_S:
                 continue
+            if consumer == GROUP and _is_refused_and_unheld(history, sent):
+                continue
             busy = absent + _when_owner_was_full(history, turn, full)
             text = f"{sent} could start at {since:.3f}, and did at {turn.started_at:.3f}"
             found = uses("wait", history, receivers, sent)
             yield from _judge(f"{text} on {process.name}", since, turn.started_at, busy, found)
+
+
+def _is_refused_and_unheld(history, sent):
+    confirmation = history.kept_by.get(sent)
+    is_refused = confirmation is not None and FULL in confirmation.error
+    return is_refused and any(uses("not kept", history, sent))
 
 
 def _when_owner_was_full(history, turn, full):
