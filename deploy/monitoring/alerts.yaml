@@ -283,7 +283,7 @@ groups:
         labels: {severity: warning}
         annotations:
           runbook: docs/monitoring.md#plumtreejobsnotsent
-          summary: "{{ $labels.instance }} keeps turning away some jobs for group {{ $labels.group }}"
+          summary: "{{ $labels.instance }} keeps refusing some jobs for group {{ $labels.group }}"
           description: "`enqueue` raises `NotSent`, whose text gives the reason."
       - alert: PlumtreeJobsRefused
         expr: plumtree:jobs_refused:increase5m > 0

@@ -476,7 +476,7 @@ tests:
           - exp_labels: {severity: warning, job: c, instance: partly, group: billing}
             exp_annotations:
               runbook: docs/monitoring.md#plumtreejobsnotsent
-              summary: "partly keeps turning away some jobs for group billing"
+              summary: "partly keeps refusing some jobs for group billing"
               description: "`enqueue` raises `NotSent`, whose text gives the reason."
       - eval_time: 18m
         alertname: PlumtreeJobsNotSent

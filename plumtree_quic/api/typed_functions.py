@@ -104,9 +104,26 @@ def _caller_for(
         if _accepts(function, None, **{parameter.name: None}):
             name = parameter.name
             return lambda value, item: function(value, **{name: item})
-    if not _accepts(function, None):
-        raise wrong_signature(label)
-    return lambda value, _item: function(value)
+    if _accepts(function, None):
+        return lambda value, _item: function(value)
+    # A decorator takes the item itself, or its annotation is known only to type checkers.
+    outer = list(_outer_signature(function).parameters.values())
+    if _accepts(function, None, None) and not _has_other_type(function, outer[1]):
+        return function
+    raise wrong_signature(label)
+
+
+def _has_other_type(function: Callable[..., Any], parameter: inspect.Parameter) -> bool:
+    """Return whether a parameter is certainly annotated with something other than the item."""
+    if parameter.annotation is parameter.empty or _admits(function, parameter, Message, Request):
+        return False
+    with contextlib.suppress(NameError):
+        return resolve(parameter.annotation, function) is not Any
+    return False
+
+
+def _outer_signature(function: Callable[..., Any]) -> inspect.Signature:
+    return inspect.signature(function, follow_wrapped=False, annotation_format=Format.FORWARDREF)
 
 
 def _item_parameters(
@@ -134,10 +151,7 @@ def _item_parameters(
 def _accepts(function: Callable[..., Any], /, *args: object, **kwargs: object) -> bool:
     """Return whether `function` can be called this way, as its outermost decorator defines it."""
     try:
-        signature = inspect.signature(
-            function, follow_wrapped=False, annotation_format=Format.FORWARDREF
-        )
-        signature.bind(*args, **kwargs)
+        _outer_signature(function).bind(*args, **kwargs)
     except TypeError:
         return False
     except ValueError:

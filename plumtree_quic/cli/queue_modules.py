@@ -29,7 +29,10 @@ def load_queues(module: str) -> list[Queue[Any]]:
         sys.path.remove("")
     if not queues:
         raise ConfigError(f"importing {quote(module)} creates no Queue")
-    return queues
+    # A module can build a variant for each environment, and name the one that applies.
+    named = [each for each in vars(sys.modules[module]).values() if isinstance(each, Queue)]
+    chosen = {(each.name, each.group) for each in named}
+    return [each for each in queues if each in named or (each.name, each.group) not in chosen]
 
 
 def _import_eagerly(module: str) -> None:

@@ -9,8 +9,8 @@ The consumers are:
 - Subscribers and iterators, including those of clients. A closed one counts until the node stops.
 - Shared maps, queue groups and `Delegate.on_deliver`.
 - A node that a group names in `keepers=`. If it declares `publishers`, a gap raises no alarm at
-  first. Either the publisher accounts for its jobs, or the job store asks the replicas about the
-  gap. The alarm then follows for the messages that they have not had.
+  first. The job store asks the replicas and the publisher, and tracks the jobs that they have. The
+  alarm follows for the other messages, if their publisher may have crashed with them.
 - A store, because `since=` can read it later, unless its node serves or declares a group.
 - A durable subscription, for all topics, until `forget_reader` deletes it.
 
@@ -191,17 +191,18 @@ class Consumers:
         return [each for each in named if not each.ledger.is_refilled(stream, ranges)]
 
     def _is_gap_needed_by_keeper(self, stream: StreamKey, gaps: Sequence[Range]) -> bool:
-        """Leave a gap to its publisher or the job store, unless this node has only extra copies."""
+        """Leave a gap to the job store, unless this node has only extra copies."""
         origin = self._driver.streams.origin_id(stream[0])
         for group in self._groups_lacking(stream, gaps):
             declared = group.ledger.declared
             if declared is None or not declared.has_publishers:
                 return True
             is_publisher = origin is None or declared.takes(origin, self._driver.node_id)
-            if is_publisher and not self._reports_own_jobs(stream, declared.name):
-                assert self._queues.job_store is not None
-                group.add_missed(stream, declared.seen.missing(stream, gaps))
-                self._queues.job_store.wake(group)
+            is_needed = is_publisher and not self._reports_own_jobs(stream, declared.name)
+            # Replicas rely on the keepers, so these must follow any job that one of them holds.
+            group.add_missed(stream, declared.seen.missing(stream, gaps), is_needed=is_needed)
+            assert self._queues.job_store is not None
+            self._queues.job_store.wake(group)
         return False
 
     def _reports_own_jobs(self, stream: StreamKey, group: str) -> bool:

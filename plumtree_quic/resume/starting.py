@@ -333,7 +333,7 @@ class Resumption(Feature):
         for backlog in self._unreported:
             lost = _overlap(to_ranges(backlog.unread).get(stream), ranges)
             self._abandon(backlog, Intervals.of(lost).size, "no peer has them anymore")
-        # A better absence makes the node look for the same messages again.
+        # If an exact absence replaces an estimate, the node looks for the same messages again.
         counted = self._unavailable.setdefault(stream, Intervals())
         owed = _overlap(self.outage.get(stream), ranges)
         missed = [part for span in owed for part in counted.missing(*span)]

@@ -151,6 +151,24 @@ def test_request_goes_to_its_own_parameter():
     assert arguments_of(either, request) == [None, request]
 
 
+def test_message_goes_to_a_decorator_or_a_renamed_type_that_requires_it():
+    received = []
+
+    def inner(order: int, session: Session):
+        pass
+
+    @functools.wraps(inner)
+    def wrapper(order, message):
+        received.append(message)
+
+    def renamed(order: int, message: "Msg"):  # noqa: F821
+        received.append(message)
+
+    for function in (wrapper, renamed):
+        typed(function)(MESSAGE)
+    assert received == [MESSAGE, MESSAGE]
+
+
 def undecorated(order: int, session: Session):
     pass
 

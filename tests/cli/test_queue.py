@@ -91,6 +91,12 @@ def test_every_queue_that_the_import_creates_is_seen(command, source):
     assert "queue 'mails'" in output
 
 
+def test_named_queue_replaces_its_variants_for_other_environments(command):
+    variant = 'Queue("orders", str, publishers="api", workers="staging")\n'
+    status, output = command("settings", "shop", source=DECLARE.format("orders", "") + variant)
+    assert (status, output.count("orders:/node/w"), "staging" in output) == (0, 1, False)
+
+
 def test_optional_imports_of_an_installed_library_are_left_alone(command, tmp_path, monkeypatch):
     (tmp_path / "site-packages").mkdir()
     (tmp_path / "site-packages/shop_library.py").write_text("lazy import absent")

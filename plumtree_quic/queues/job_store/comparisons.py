@@ -211,7 +211,7 @@ class Comparisons:
         """Take the refused jobs of stopped publishers from the store, now that there is room."""
         indexer = self._indexer
         assert indexer.intake is not None
-        for stream, seqs in indexer.intake.take_orphans(declared):
+        for stream, seqs in indexer.intake.take_refused(declared):
             async for page in indexer.reader.scan(stream, seqs):
                 await indexer.add_fetched(declared, page, needs_room=True)
 

@@ -30,8 +30,8 @@ from plumtree_quic.store.contract import MessageStore, StoredBundle
 MAX_WAIT_S = 120.0
 # Refused jobs are admitted later only below this share of the outbox, which leaves room for new
 # ones, and this many at a time.
-ORPHAN_SHARE = 0.5
-ORPHAN_SLICE = 100
+READMIT_SHARE = 0.5
+READMIT_SLICE = 100
 FULL = "its outbox is full"
 FAILING = "it cannot write to its store"
 UNREADABLE = "its policy does not allow it to read the topic"
@@ -160,17 +160,17 @@ class Intake:
                 self._add(bundle, stored.origin, groups)
                 yield bundle
 
-    def take_orphans(self, declared: DeclaredGroup) -> Iterator[tuple[Process, Intervals]]:
+    def take_refused(self, declared: DeclaredGroup) -> Iterator[tuple[Process, Intervals]]:
         """Yield refused jobs whose publisher has stopped, for as long as there is room for them."""
         if declared.refusal != FULL or not self._directory.is_named(declared):
             return
         for key in [each for each in self.refused if each[0] == declared.name]:
             stream = key[1]
             while key in self.refused and self._has_stopped(stream):
-                if self._outbox.declared_share >= ORPHAN_SHARE or self.is_failing():
+                if self._outbox.declared_share >= READMIT_SHARE or self.is_failing():
                     return
                 oldest = next(self.refused.outside(key, ()))
-                last = min(oldest[1], oldest[0] + ORPHAN_SLICE - 1)
+                last = min(oldest[1], oldest[0] + READMIT_SLICE - 1)
                 yield stream, Intervals.of([(oldest[0], last)])
                 if self._outbox.declared_share < 1:  # or else they may only have lacked room
                     self.refused.remove(key, [(oldest[0], last)])

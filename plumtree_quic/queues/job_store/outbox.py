@@ -29,7 +29,14 @@ from plumtree_quic.messages.groups import Process
 from plumtree_quic.messages.signed import Bundle, Range
 from plumtree_quic.queues.job_store.adopted import Adopted
 from plumtree_quic.queues.job_store.outbox_keys import OutboxKeys
-from plumtree_quic.queues.job_store.outbox_pools import NO_GROUP, Failed, Holders, Pool, Pools
+from plumtree_quic.queues.job_store.outbox_pools import (
+    ABANDONED_S,
+    NO_GROUP,
+    Failed,
+    Holders,
+    Pool,
+    Pools,
+)
 from plumtree_quic.queues.protocol.replica.sets import SeqSets
 from plumtree_quic.store.contract import MessageStore, Page, StoredBundle
 from plumtree_quic.store.memory import ENTRY_OVERHEAD_BYTES
@@ -355,24 +362,33 @@ class Outbox:
         if not self._is_overfull():
             return
         max_shares = {each: self.max_share(each) for each in self.pools}
-        abandoned = self.pools.abandoned(self.absences(), self.share_of)
-        others = self.pools.usage(lambda pool: pool not in abandoned and max_shares[pool] <= 1)
 
         def rank(pool: Pool) -> float:
             failure = pool.holders.failure
             return len(Failed) + max_shares[pool] if failure is None else failure
-
-        def outweighs_others(_: Pool) -> bool:
-            share = self.share_of(*self.pools.usage(abandoned.__contains__))
-            return self._is_overfull() and share > self.share_of(*others)
 
         def is_excess(pool: Pool) -> bool:
             if pool.is_declared:
                 return self._has_excess_letters()
             return self.undeclared_share > max_shares[pool]
 
-        by_size = {pool: (-share, rank(pool)) for pool, share in abandoned.items()}
-        yield from self._oldest(by_size, outweighs_others)
+        def of_abandoned(absent_s: Mapping[str, float]) -> Iterator[tuple[Process, OutboxRow]]:
+            abandoned = self.pools.abandoned(absent_s, self.share_of)
+            others = self.pools.usage(lambda pool: pool not in abandoned and max_shares[pool] <= 1)
+
+            def outweighs_others(_: Pool) -> bool:
+                share = self.share_of(*self.pools.usage(abandoned.__contains__))
+                return self._is_overfull() and share > self.share_of(*others)
+
+            by_size = {pool: (-share, rank(pool)) for pool, share in abandoned.items()}
+            return self._oldest(by_size, outweighs_others)
+
+        absences = self.absences()
+        yield from of_abandoned({name: at for name, at in absences.items() if at >= ABANDONED_S})
+        # These jobs have a letter, whereas a group that is briefly down may have no other copy.
+        dead_lettered = {each: (rank(each),) for each in self.pools if rank(each) < Failed.OTHER}
+        yield from self._oldest(dead_lettered, is_excess)
+        yield from of_abandoned(absences)
         yield from self._oldest({each: (rank(each),) for each in self.pools}, is_excess)
 
     def _oldest(

@@ -51,6 +51,7 @@ async def test_failed_jobs_of_another_group_stay(options, size):
         web = await net.start()
         await fail(net, web, 5, **options)
         await abandon(net, "scanner")
+        await asyncio.sleep(ABANDONED_S if options else 0)
         await flood(web, "scanner", size=size)
         assert await numbers(web, "billing", "failed") == list(range(5))
         assert outbox_jobs(web) <= OUTBOX_JOBS
@@ -64,9 +65,20 @@ async def test_dead_lettered_jobs_of_a_declared_group_stay():
         web.keep_for("billing", topics="orders", replicas="/node/billing")
         await fail(net, web, 5, dead_letter="dead")
         await abandon(net, "scanner")
+        await asyncio.sleep(ABANDONED_S)
         await flood(web, "scanner")
         assert await numbers(web, "billing", "failed") == list(range(5))
         assert outbox_jobs(web) == OUTBOX_JOBS - 5
+
+
+@virtual
+async def test_brief_outage_loses_no_job_to_dead_lettered_ones():
+    async with services() as net:
+        web = await net.start()
+        await fail(net, web, OUTBOX_JOBS * 2 // 5, dead_letter="dead")
+        await abandon(net, "scanner")
+        await flood(web, "scanner", count := OUTBOX_JOBS * 4 // 5)
+        assert await numbers(web, "scanner") == list(range(count))
 
 
 @virtual

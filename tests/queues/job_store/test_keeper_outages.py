@@ -82,6 +82,22 @@ async def test_keepers_report_the_jobs_that_a_crashed_publisher_lost_in_the_outa
 
 
 @virtual
+async def test_jobs_that_the_keepers_missed_are_reported_if_they_are_lost_later():
+    async with cluster(0, config=CONFIG) as net:
+        vault = await open_vault(net)
+        await stop_keepers(vault)
+        vault.call_s = 3_600.0
+        await vault.web.broadcast(b"click", "clicks")
+        await vault.publish(3, interval_s=1)
+        await end_outage(vault)
+        await stop(vault.web)
+        assert not vault.losses
+        await vault.stop()
+        await asyncio.sleep(60)
+        assert +vault.losses == {"kept_expired": 2 * 3}
+
+
+@virtual
 async def test_keeper_that_stops_while_it_asks_about_a_gap_reports_that_once():
     async with cluster(0, config=CONFIG) as net:
         vault = await open_vault(net)

@@ -12,6 +12,7 @@ from plumtree_quic.messages.keys import KeyHandover, KeyReply, KeyRequest, Relay
 from plumtree_quic.wire.keys import read_grant
 from tests.rigs import inside
 from tests.soak.system.history import Event
+from tests.soak.system.policies import NEW_READER
 from tests.soak.system.workload import SECRET
 
 POLICY_POLL_S = 0.2
@@ -108,13 +109,19 @@ class Secrecy:
                 self._secrets[ref] = read_grant(driver.keyring.get(ref).grant).secret
 
     def _audiences_before_retry(self, message_id):
-        """Yield the audience of the job that this message retries, if it is a retry."""
+        """Yield the audience of the job that this message retries, if it is a retry.
+
+        A declaration adds its replicas. Manual: authorization.md#repairing-a-forgotten-read-rule.
+        """
         history = self._history
         for sent in history.sent if history.resolutions else ():
             if sent.original is not None and sent.id == message_id:
                 resolved = (each.sent for each in reversed(history.resolutions))
                 job = next(each for each in resolved if sent.original in (each, each.original))
-                yield history.audiences[job.id]
+                replicas = (
+                    ("worker", NEW_READER) if history.plan.declares(sent.publisher.name) else ()
+                )
+                yield history.audiences[job.id].union(replicas)
 
     def _search(self, process, data, place):
         for ref, secret in self._secrets.items():

@@ -57,7 +57,7 @@ class Barriers:
     _parked: defaultdict[MemberKey, list[tuple[int, int, Entry]]] = attrs.field(
         factory=lambda: defaultdict(list)
     )
-    # The delayed jobs that wait for their time's turn rather than their number's, with that time.
+    # The delayed jobs that wait because of their due time, and not their position, with that time.
     _delayed: defaultdict[MemberKey, list[tuple[int, Process, int, Entry]]] = attrs.field(
         factory=lambda: defaultdict(list)
     )

@@ -932,7 +932,7 @@ class Replica:
         is_replica = stream == self.process or stream in self.peers
         return self._outlives_publisher(stream) if is_replica else self._is_kept(stream)
 
-    def _release_decliners(self, now: float) -> None:
+    def _unblock_declining_peers(self, now: float) -> None:
         """Keep the delayed jobs that a peer has declined from holding up its earlier ones."""
         for peer in self.active_peers():
             is_waiting = peer.latest is not None and peer.latest.is_waiting
@@ -1467,7 +1467,7 @@ class Replica:
         if self._schedule.reserved and self._schedule.expire_reserved(now):
             self._report_now()
         if self._is_keyed:
-            self._release_decliners(now)
+            self._unblock_declining_peers(now)
         # These cannot start, and would keep their slots from the retries that the pause waits for.
         if self._schedule.claims and self._is_paused():
             self._assigner.restart()
