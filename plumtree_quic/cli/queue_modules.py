@@ -42,6 +42,7 @@ def _import_eagerly(module: str) -> None:
     """
     package = module.partition(".")[0]
     visited = set(sys.modules)
+    unrelated = set(sys.lazy_modules)
     importlib.import_module(module)
     while names := [name for name in list(sys.modules) if name not in visited]:
         visited.update(names)
@@ -51,7 +52,7 @@ def _import_eagerly(module: str) -> None:
                     if type(value) is LazyImportType:
                         value.resolve()
         # Resolving `lazy import app.mails` imports only `app`.
-        for name in sorted(sys.lazy_modules):
+        for name in sorted(sys.lazy_modules - unrelated):
             if name not in sys.modules and _is_application(name, package):
                 pkgutil.resolve_name(name)
 

@@ -91,7 +91,7 @@ class Results:
             logger.warning(
                 "the last replica of group %r is stopping, and about %d finished jobs will run "
                 "again, because their publisher is down and lacks the results (%s); stop replicas "
-                "before publishers",
+                "before keepers, and before publishers that have a store on disk",
                 *(self._group, counts.total(), publishers),
                 extra={"event": "group.results_unsaved", "count": counts.total()},
             )
