@@ -118,8 +118,8 @@ def check_ids(ids: object) -> tuple[MessageId | str, ...] | None:
 def undeclared_error(name: str) -> ConfigError:
     """Return the error for a group that this node has not declared."""
     return ConfigError(
-        f"this node has not declared a group named {name!r}; check the name, or declare it with "
-        "keep_for or PLUMTREE_KEEP_FOR"
+        f"this node has not declared a group named {name!r}; check the name; ask a keeper if the "
+        "group has any, or else declare it with keep_for or PLUMTREE_KEEP_FOR"
     )
 
 
