@@ -204,16 +204,6 @@ class Comparisons:
                         refill = self._refill_from(declared, process, peer)
                         running[peer] = tasks.create_task(refill, name="keeper")
                     peer.close_retried(declared)
-                with contextlib.suppress(PlumtreeError):  # the store has logged its failure
-                    await self._admit_refused(declared)
-
-    async def _admit_refused(self, declared: DeclaredGroup) -> None:
-        """Take the refused jobs of stopped publishers from the store, now that there is room."""
-        indexer = self._indexer
-        assert indexer.intake is not None
-        for stream, seqs in indexer.intake.take_refused(declared):
-            async for page in indexer.reader.scan(stream, seqs):
-                await indexer.add_fetched(declared, page, needs_room=True)
 
     async def _refill_from(
         self, declared: DeclaredGroup, process: Process, peer: PeerKeeper

@@ -2,8 +2,7 @@
 
 A bundle, or a large message, becomes pending only once it is on disk with all its chunks and keys.
 Until then it is unknown, so it is neither confirmed nor offered, and cannot fail. A refused job
-stays unknown too, so it can still be copied from another keeper, or from the message store once its
-publisher has stopped.
+stays unknown too, so it can still be copied from another keeper.
 """
 
 import time
@@ -28,10 +27,6 @@ from plumtree_quic.store.contract import MessageStore, StoredBundle
 
 # How long rows wait for the next chunk, or for a key, before their room is released.
 MAX_WAIT_S = 120.0
-# Refused jobs are admitted later only below this share of the outbox, which leaves room for new
-# ones, and this many at a time.
-READMIT_SHARE = 0.5
-READMIT_SLICE = 100
 FULL = "its outbox is full"
 FAILING = "it cannot write to its store"
 UNREADABLE = "its policy does not allow it to read the topic"
@@ -159,21 +154,6 @@ class Intake:
             if not self._reserve(bundle, stored.origin, groups, needs_room=False):
                 self._add(bundle, stored.origin, groups)
                 yield bundle
-
-    def take_refused(self, declared: DeclaredGroup) -> Iterator[tuple[Process, Intervals]]:
-        """Yield refused jobs whose publisher has stopped, for as long as there is room for them."""
-        if declared.refusal != FULL or not self._directory.is_named(declared):
-            return
-        for key in [each for each in self.refused if each[0] == declared.name]:
-            stream = key[1]
-            while key in self.refused and self._has_stopped(stream):
-                if self._outbox.declared_share >= READMIT_SHARE or self.is_failing():
-                    return
-                oldest = next(self.refused.outside(key, ()))
-                last = min(oldest[1], oldest[0] + READMIT_SLICE - 1)
-                yield stream, Intervals.of([(oldest[0], last)])
-                if self._outbox.declared_share < 1:  # or else they may only have lacked room
-                    self.refused.remove(key, [(oldest[0], last)])
 
     def find_damaged(self) -> Iterator[tuple[Process, Range]]:
         """Yield the rows that had lost a chunk or a key at startup. The caller forgets their jobs.

@@ -1,4 +1,4 @@
-"""While all keepers are down or full, a loss is reported exactly if a job is lost."""
+"""While all keepers are down, a loss is reported exactly if a job is lost."""
 
 import asyncio
 
@@ -137,23 +137,3 @@ async def test_last_worker_reports_only_the_jobs_that_no_keeper_has(worker_count
         await vault.add(1)
         await asyncio.sleep(30)
         assert set(vault.missing) <= set(range(60, 65))
-
-
-@pytest.mark.parametrize("publisher_crashes", [False, True])
-@virtual
-async def test_full_keepers_take_the_refused_jobs_of_a_crashed_publisher_later(publisher_crashes):
-    async with cluster(0, config=CONFIG) as net:
-        vault = await Vault(net).open_all("ab", messages_max=40)
-        await vault.add(1)
-        await vault.stop()
-        while not await vault.refusal():
-            pass
-        await vault.publish(10)
-        await asyncio.sleep(1)
-        if publisher_crashes:
-            net.crash(vault.web)
-        await asyncio.sleep(2 * RETENTION_S)
-        await vault.add(1)
-        await asyncio.sleep(10)
-        assert (vault.missing, vault.repeats, +vault.losses) == ([], 0, {})
-        assert vault.counts("pending") == [0, 0]

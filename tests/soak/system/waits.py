@@ -9,7 +9,7 @@ gives the slot up when its retry moves, or sleeps with `retry_for`, and then wai
 A job that sleeps begins to wait when it is due.
 
 A job that full keepers have refused is not owed once its publisher and the replicas are gone. Rule
-1 lets it be lost, so it may also run late, when a keeper has room.
+1 lets it be lost, so it may also run late, when a keeper restarts with room.
 """
 
 import itertools
