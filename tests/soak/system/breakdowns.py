@@ -49,6 +49,10 @@ def could_have_moved(history, call, now):
     calls = history.calls_of(GROUP, call.sent)
     if not 1 < call.attempt == len(calls) or not all(each.is_broken for each in calls[:-1]):
         return False
+    # A spared attempt of another job has succeeded, so the replica looks as if it had recovered.
+    own = (each for each in history.all_calls(GROUP) if each.process is call.process)
+    if any(each.outcome == "ok" and calls[0].started_at < each.started_at for each in own):
+        return False
     since = calls[0].started_at - SPREAD_S
     replicas = history.processes_of(GROUP)
     # Replicas lend nothing while they disagree about who belongs to the group.

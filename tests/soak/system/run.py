@@ -8,6 +8,7 @@ from pathlib import Path
 
 import attrs
 
+from plumtree_quic.observe.windows import WINDOW_S
 from plumtree_quic.testing import cluster, run_in_virtual_time
 from tests.rigs.virtual_time import START_TIME
 from tests.soak.system import checks, copies, finished, losses, promise, renewal
@@ -162,6 +163,11 @@ class System:
 
     async def _observe(self):
         await asyncio.sleep(OBSERVATION_S)
+        # With `retry_for`, calls go on failing after the last fault, and health rightly says so.
+        calls = self.history.all_calls(GROUP) if "retry_for" in self.plan else ()
+        failed_at = max((each.ended_at for each in calls if each.outcome == "failed"), default=0.0)
+        if (left_s := failed_at + WINDOW_S + 1.0 - self.deployment.now()) > 0:
+            await asyncio.sleep(left_s)
         self.deployment.sample_health(is_final=True)
 
     async def _until_handled(self, checks):
