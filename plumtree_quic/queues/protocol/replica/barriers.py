@@ -20,7 +20,6 @@ ones only in these cases:
 import heapq
 from collections import defaultdict
 from collections.abc import Callable
-from itertools import chain
 
 import attrs
 
@@ -153,7 +152,7 @@ class Barriers:
     @property
     def parked_count(self) -> int:
         """The number of waiting messages, including those that are done by now."""
-        return sum(map(len, chain(self._parked.values(), self._delayed.values())))
+        return sum(map(len, self._parked.values())) + sum(map(len, self._delayed.values()))
 
     def clear_parked(self) -> None:
         """Forget the waiting messages, because all messages are assigned again."""
