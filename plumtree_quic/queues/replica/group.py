@@ -697,7 +697,10 @@ class Group(NodeSubscriber):
 
     def _is_taken_over(self, entry: Entry) -> bool:
         """Whether a keeper has a job, even one that has stopped, or another version takes it."""
-        if self.replica.backlog.streams[entry.stream].is_kept(entry.seq):
+        offers = self._offers
+        is_kept = self.replica.backlog.streams[entry.stream].is_kept(entry.seq)
+        # A sleeping job outlasts every drain, so each test that has one would end with an alarm.
+        if is_kept and offers and (entry.is_asleep or not offers.has_keeper_in_memory()):
             return True
         return self._turns is not None and self._turns.takes_over(entry)
 

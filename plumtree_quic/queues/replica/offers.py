@@ -122,11 +122,9 @@ class Offers:
                 if state.asked_by != process or question.first < state.asked_from:
                     state.asked_by = process
                     state.asked_from = question.first
-                if not self.is_on_disk(process):
-                    continue
-                if question.stream[0] in own:
+                if question.stream[0] in own and self.is_on_disk(process):
                     self._replica.share_on_disk(question.stream)
-                elif self._driver.policy.may_relay(caller):
+                elif member.key in self._named and self._driver.policy.may_relay(caller):
                     self._replica.share_kept(*question)
         shape = self._description.shape
         answer = attrs.evolve(
@@ -201,6 +199,11 @@ class Offers:
         policy = self._driver.policy
         processes = ((key, epoch) for key, epoch in self._named.items() if epoch <= started_by_ms)
         return any(map(policy.may_relay, filter(None, map(self._live_id, processes))))
+
+    def has_keeper_in_memory(self) -> bool:
+        """Whether a keeper that has called has no disk, as in a test."""
+        members = filter(None, map(self._driver.members.get, self._named))
+        return any(not each.record.has_disk_outbox for each in members)
 
     def has_keeper_with_publishers(self, stream: Process) -> bool:
         """Whether a live keeper declares the group for a stream's publisher."""

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from plumtree_quic import PlumtreeConfig
+from plumtree_quic import MemoryStore, PlumtreeConfig
 from plumtree_quic.testing import cluster
 from tests.rigs.copies import Vault
 from tests.rigs.durable import kept
@@ -137,3 +137,17 @@ async def test_last_worker_reports_only_the_jobs_that_no_keeper_has(worker_count
         await vault.add(1)
         await asyncio.sleep(30)
         assert set(vault.missing) <= set(range(60, 65))
+
+
+@virtual
+async def test_last_worker_reports_the_jobs_that_have_ended_with_keepers_in_memory():
+    async with cluster(0, config=CONFIG) as net:
+        vault = Vault(net, call_s=30.0)
+        await vault.keeper("a", MemoryStore())
+        await vault.open(store=None)
+        await vault.add(1)
+        await vault.confirm(10, copies=1)
+        await stop(vault.web)
+        await stop_keepers(vault)
+        await vault.stop()
+        assert +vault.losses == {"group_dropped_abandoned": 10}

@@ -171,8 +171,8 @@ class StreamState:
     `lost` has the hidden messages that were reported as lost. `unsaved_count` is how many of its
     jobs have finished since a job store last had the results, and `is_stored` whether a job store
     is known to have them in a message store. `is_on_disk` is whether the publisher is known to
-    offer the unfinished ones again after a restart. `kept` spans the messages that keepers with a
-    disk have asked any replica about, and so offer again or report as lost.
+    offer the unfinished ones again after a restart. `kept` spans the messages that keepers have
+    asked any replica about, and so offer again or report as lost.
     """
 
     origin: NodeId | None = None

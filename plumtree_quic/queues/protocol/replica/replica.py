@@ -1001,7 +1001,7 @@ class Replica:
                 peer.unsent_received.add(stream, state.received.ranges())
 
     def share_kept(self, stream: Process, first: int, last: int) -> None:
-        """Note that a keeper with a disk has asked about messages. It asks only one replica."""
+        """Note that a keeper has asked about messages. It asks only one replica."""
         state = self.backlog.streams.get(stream)
         if state and state.extend_kept(first, last) and (seq := state.parcels.held.highest):
             self._share_received(stream, seq, seq)
