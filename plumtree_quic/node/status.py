@@ -400,6 +400,7 @@ class NodeStatus(Feature):
     def _snapshot(self, *, is_draining: bool) -> NodeSnapshot:
         now = time.monotonic()
         utc_now = certificate_time()
+        wall_now = datetime.datetime.now(datetime.UTC)
         driver = self._driver_status.snapshot(now)
         partition = self._current_partition()
         clock_skew = self._delivery.clock_skew
@@ -418,7 +419,7 @@ class NodeStatus(Feature):
             **attrs.asdict(driver, recurse=False),
             replaced=len(self.replaced_members()),
             connecting=self._count_connecting(now),
-            partition_summary=partition.describe(utc_now) if partition is not None else "",
+            partition_summary=partition.describe(wall_now) if partition is not None else "",
             lagging_behind=self._lagging_behind.nodes(now),
             stalled_s=self._stall.seconds(now),
             bottleneck=self._stall.cause,
